@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use futures_util::future::try_join_all;
 use lab::client::Client;
-use lab::cluster::{Cluster, ClusterConfig};
+use lab::cluster::Cluster;
 use lab::kubernetes::{CHANGING_WIDGET, WIDGETS, WRITER_HOST, keep_changing_widget};
 use lab::leaders::Leaders;
 use lab::load::{LoadGenerator, LoadOptions};
@@ -19,11 +19,11 @@ use lab::time::{millis, secs, wait_until};
 use lab::watcher::Watcher;
 use tokio::time::{Instant, sleep};
 
-use super::balancer::Balancer;
+use super::balancer::{Balancer, installed};
 use super::deployment::{Deployment, real_cluster};
 use super::results::Results;
 use super::stage::Stage;
-use super::trials::{self, APISERVERS, NODES, Trial, UDP, WORKERS};
+use super::trials::{self, APISERVERS, NODES, Servers, Trial, UDP, WORKERS};
 use super::{Options, matches_any, progress};
 
 const LEADERS_PER_APISERVER: usize = 3;
@@ -54,14 +54,20 @@ pub(super) async fn run(
     let mut selected = trials::all();
     selected.retain(|trial| matches_any(&options.only, trial.name));
     selected.truncate(options.full_or_smoke(usize::MAX, 1));
-    for stacked_etcd in [false, true] {
-        let cluster = Cluster::prepare(ClusterConfig {
-            stacked_etcd,
-            ..real_cluster(&balancers[0], kubernetes)
-        })?;
-        let trials = selected
+    for servers in [Servers::SharedEtcd, Servers::StackedEtcd, Servers::Kubeadm] {
+        let trials: Vec<_> = selected
             .iter()
-            .filter(|trial| trial.needs_stacked_etcd() == stacked_etcd);
+            .filter(|trial| trial.servers == servers)
+            .collect();
+        if trials.is_empty() {
+            continue;
+        }
+        let mut config = real_cluster(&balancers[0], kubernetes);
+        config.stacked_etcd = servers != Servers::SharedEtcd;
+        if servers == Servers::Kubeadm {
+            config.kube_apiserver = Some(installed("kube-apiserver")?);
+        }
+        let cluster = Cluster::prepare(config)?;
         run_trials(options, balancers, kubernetes, cluster, trials, results).await?;
     }
     Ok(())
@@ -72,7 +78,7 @@ async fn run_trials(
     balancers: &[Balancer],
     kubernetes: &Path,
     mut cluster: Cluster,
-    trials: impl Iterator<Item = &Trial>,
+    trials: Vec<&Trial>,
     results: &mut Results,
 ) -> Result<()> {
     // Never drop the packets of the client that causes the watch events. The apiservers then keep

@@ -131,6 +131,11 @@ impl Stage<'_, '_> {
                     &format!("iifname != lo {packets} drop"),
                 )?);
             }
+            Fault::BalancerTerminated(node) => {
+                deployments
+                    .flat_map(|deployment| &mut deployment.nodes[node].process)
+                    .try_for_each(Process::terminate)?;
+            }
             Fault::BalancersRestarted => {
                 // Restart all kinds of balancers concurrently, so that a slow one does not delay
                 // the others.

@@ -7,8 +7,8 @@ use lab::fault::Fault::{EtcdLost, Killed, Suspended, Terminated, Unreachable};
 use lab::fault::Target::{self, Apiserver, Etcd, LoadBalancer};
 
 use self::Fault::{
-    BalancersFrozen, BalancersKilled, BalancersRestarted, Blocked, LossyApiserver, LossyLinks,
-    Server, SlowDisk, Starved,
+    BalancerTerminated, BalancersFrozen, BalancersKilled, BalancersRestarted, Blocked,
+    LossyApiserver, LossyLinks, Server, SlowDisk, Starved,
 };
 
 pub(super) const NODES: u8 = 5;
@@ -28,6 +28,18 @@ pub(super) struct Trial {
     pub(super) has_requests: bool,
     /// Whether the workers also have leaders in pods, which use the Service `kubernetes`.
     pub(super) has_pods: bool,
+    pub(super) servers: Servers,
+}
+
+/// The servers that a trial needs. Each variant is a cluster of its own.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Servers {
+    /// The lab's API servers, which share one member of etcd.
+    SharedEtcd,
+    /// The lab's API servers, each with its own member.
+    StackedEtcd,
+    /// As on kubeadm: complete kube-apiservers without a shutdown delay, each with its own member.
+    Kubeadm,
 }
 
 pub(super) struct Episode {
@@ -57,6 +69,8 @@ pub(super) enum Fault {
     LossyLinks(&'static [usize], u8),
     /// The network drops the packets from nodes that match this expression of nftables.
     Blocked(&'static str),
+    /// The balancer on this node gets SIGTERM, and is not started again.
+    BalancerTerminated(usize),
     /// The balancers are restarted, on one node after another.
     BalancersRestarted,
     BalancersFrozen,
@@ -116,15 +130,29 @@ pub(super) fn all() -> Vec<Trial> {
             .at(0, Server(EtcdLost, FIRST))
             .with_pods(),
         trial("one etcd member's disk needs 1.5 s to sync")
+            .on(Servers::StackedEtcd)
             .at(0, SlowDisk(1_500))
             .with_pods()
             .observed_for(40),
-        trial("one etcd member's disk needs 0.15 s to sync").at(0, SlowDisk(150)),
+        trial("one etcd member's disk needs 0.15 s to sync")
+            .on(Servers::StackedEtcd)
+            .at(0, SlowDisk(150)),
         trial("a control-plane host is gone")
             .at(0, Server(Unreachable, FIRST))
             .at(0, LossyLinks(&[0], 100))
             .with_clients_on(&[1, 2, 3, 4])
             .with_pods(),
+        // Only a complete kube-apiserver has the shutdown hook that waits for etcd, and keeps the
+        // port open meanwhile. The machine is off after a pod's default grace period.
+        trial("a control-plane node reboots")
+            .on(Servers::Kubeadm)
+            .at(0, Server(Terminated, &[Apiserver(0), Etcd(0)]))
+            .at(0, BalancerTerminated(0))
+            .at(30, Server(Unreachable, FIRST))
+            .at(30, LossyLinks(&[0], 100))
+            .with_clients_on(&[1, 2, 3, 4])
+            .with_pods()
+            .observed_for(50),
         trial("the load balancer is killed").at(0, Server(Killed, &[LoadBalancer])),
         trial("the load balancer is unreachable")
             .at(0, Server(Unreachable, &[LoadBalancer]))
@@ -171,10 +199,15 @@ fn trial(name: &'static str) -> Trial {
         clients: &[0, 1, 2, 3, 4],
         has_requests: true,
         has_pods: false,
+        servers: Servers::SharedEtcd,
     }
 }
 
 impl Trial {
+    fn on(self, servers: Servers) -> Trial {
+        Trial { servers, ..self }
+    }
+
     fn at(mut self, begin: u64, fault: Fault) -> Trial {
         let end = None;
         self.episodes.push(Episode { fault, begin, end });
@@ -203,11 +236,6 @@ impl Trial {
     fn with_pods(mut self) -> Trial {
         self.has_pods = true;
         self
-    }
-
-    pub(super) fn needs_stacked_etcd(&self) -> bool {
-        let mut episodes = self.episodes.iter();
-        episodes.any(|episode| matches!(episode.fault, SlowDisk(_)))
     }
 
     /// Whether a fault only slows something down. A balancer may then decide by how well the
