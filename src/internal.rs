@@ -42,7 +42,7 @@ pub mod names {
 }
 
 pub mod probe {
-    pub use crate::probe::{TlsProber, Trust, dial};
+    pub use crate::probe::{TlsProber, Trust, dial, main_failed_check};
 }
 
 pub mod protection {

@@ -95,7 +95,7 @@ pub(super) async fn get_readyz(
 ///
 /// In a healthy shutdown, the etcd checks fail only once the requests have drained (`DrainedNotify`
 /// in k8s.io/apiserver). The port is then closed, or closes too soon for an eviction.
-fn main_failed_check(body: &[u8]) -> Option<String> {
+pub fn main_failed_check(body: &[u8]) -> Option<String> {
     let body = String::from_utf8_lossy(body);
     let failed = body
         .lines()

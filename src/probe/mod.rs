@@ -40,6 +40,7 @@ mod verify;
 
 pub(crate) use chain_limit::LimitedVerifier;
 pub use dial::dial;
+pub use http::main_failed_check;
 use http::{HTTP1, HTTP2, Http2Pings};
 pub(crate) use inspection::Inspection;
 use read_limit::LimitedStream;
