@@ -226,7 +226,7 @@ impl Record<'_> {
 
     pub(crate) fn watches(&self) -> impl Iterator<Item = &Connection> {
         let all = self.log.connections.iter();
-        all.filter(|watch| watch.answer.is_some() && self.client(watch).kind.has_watch())
+        all.filter(|connection| connection.has_watch)
     }
 
     /// The gaps between consecutive `times`, up to the end of the run. Skips gaps in which the

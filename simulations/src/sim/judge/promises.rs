@@ -3,7 +3,7 @@
 use super::Verdict;
 use super::record::{Condition, Record, has_agent};
 use crate::sim::model::log::{Answer, ClientKind, Connection, End};
-use crate::sim::model::state::{MachineId, Mode, Ms, ProcessState, Server, State, Traffic};
+use crate::sim::model::state::{MachineId, Ms, ProcessState, Server, State, Traffic};
 
 /// Promise 2: a leader's connection to a failed apiserver ends within this time.
 const FAILOVER_TIME: Ms = 8_000;
@@ -186,7 +186,7 @@ pub(super) fn is_not_cut(record: &Record<'_>, connection: &Connection, verdict: 
     };
     let since = ended.saturating_sub(MEMORY);
     let stalls_together = history.throughout(since, ended, |state| {
-        let serves = |server: &Server| !server.lacks_etcd() && server.mode != Mode::Refusing;
+        let serves = |server: &Server| !server.lacks_etcd() && server.is_port_open();
         !state.server(apiserver).lacks_etcd() || !state.apiservers().any(serves)
     });
     let is_in_trouble = |state: &State| match Condition::of(state, node, apiserver) {

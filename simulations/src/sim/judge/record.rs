@@ -6,7 +6,7 @@ use anyhow::Result;
 
 use crate::sim::model::history::History;
 use crate::sim::model::log::{Client, Connection, Log};
-use crate::sim::model::state::{MachineId, Mode, Ms, ProcessState, State, Traffic};
+use crate::sim::model::state::{MachineId, Mode, Ms, Phase, ProcessState, State, Traffic};
 use crate::sim::plan::{Node, Plan};
 
 /// A node must know an apiserver once gossip about it has been possible for this long, in ms.
@@ -15,6 +15,8 @@ const DISCOVERY_TIME: Ms = 5_000;
 const GREETING_TIME: Ms = 1_000;
 /// An agent has noticed that an apiserver is healthy again after this time, in ms.
 const RECOVERY_TIME: Ms = 90_000;
+/// A node must notice lost etcd if the apiserver's port stays open, and gossip works, for this many ms.
+const ETCD_DETECTION_TIME: Ms = 5_000;
 /// The longest round trip of a healthy path, in ms. Beyond it, connecting with TLS takes about a
 /// second or more.
 const MAX_ROUND_TRIP: u32 = 300;
@@ -53,18 +55,20 @@ pub(super) enum Condition {
 impl Condition {
     pub(super) fn of(state: &State, node: MachineId, apiserver: MachineId) -> Condition {
         let path = state.round_trip(node, apiserver, Traffic::Api);
-        match state.server(apiserver).mode {
-            _ if !path.open => Condition::Dead,
+        let server = state.server(apiserver);
+        match server.mode {
+            _ if !path.open || server.phase == Phase::Exited => Condition::Dead,
             Mode::Refusing | Mode::Hung | Mode::Dropping => Condition::Dead,
             Mode::WrongCertificate | Mode::NotTls => Condition::Dead,
             Mode::Starved => Condition::Starved,
             Mode::EtcdFrozen => Condition::WithoutEtcd,
-            _ if state.server(apiserver).is_in_minority => Condition::WithoutEtcd,
+            _ if server.is_in_minority => Condition::WithoutEtcd,
             _ if path.loss > NEGLIGIBLE_LOSS || path.delay > MAX_ROUND_TRIP => Condition::Impaired,
-            Mode::Ready | Mode::Slow(..=NEGLIGIBLE_DELAY) => Condition::Healthy,
-            Mode::NotReady | Mode::Overloaded | Mode::Closed | Mode::QueueFull => {
-                Condition::Leaving
-            }
+            Mode::Ready | Mode::Slow(..=NEGLIGIBLE_DELAY) => match server.phase {
+                Phase::Serving => Condition::Healthy,
+                _ => Condition::Leaving,
+            },
+            Mode::NotReady | Mode::Overloaded | Mode::QueueFull => Condition::Leaving,
             Mode::Slow(_) | Mode::Capacity(_) | Mode::Stuck | Mode::Unauthorized => {
                 Condition::Impaired
             }
@@ -201,9 +205,17 @@ impl Record<'_> {
         from: Ms,
         to: Ms,
     ) -> bool {
-        self.history.throughout(from, to, |state| {
+        self.history.spans(from, to).all(|(begin, _, state)| {
+            let server = state.server(apiserver);
+            let is_reached = state.round_trip(node, apiserver, Traffic::Api).open
+                && server.mode != Mode::Dropping;
             match Condition::of(state, node, apiserver) {
-                Condition::WithoutEtcd => gossips(state, node, apiserver),
+                Condition::WithoutEtcd => {
+                    begin >= from + ETCD_DETECTION_TIME
+                        || server.is_port_open() && gossips(state, node, apiserver)
+                }
+                // Behind a closed port, no agent can see what the process does.
+                _ if server.phase == Phase::Draining && is_reached => false,
                 condition => condition.is_failed(),
             }
         })

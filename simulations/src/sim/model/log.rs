@@ -99,6 +99,8 @@ pub(crate) struct Connection {
     /// The servers outside the cluster that the ClientHello reached without the load balancer.
     pub(crate) strangers: Vec<MachineId>,
     pub(crate) answer: Option<Answer>,
+    /// Whether the client has begun its watch on this connection.
+    pub(crate) has_watch: bool,
     /// [`None`] if the connection was open at the end of the run.
     pub(crate) ended: Option<(Ms, End)>,
 }

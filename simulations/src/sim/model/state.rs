@@ -83,10 +83,24 @@ pub(crate) struct Server {
     pub(crate) machine: MachineId,
     pub(crate) is_balancer: bool,
     pub(crate) mode: Mode,
+    pub(crate) phase: Phase,
     /// Incremented each time the server process at this address is replaced.
     pub(crate) incarnation: u64,
     /// The machine runs, but its etcd member reaches no majority of the members.
     pub(crate) is_in_minority: bool,
+}
+
+/// How far a graceful restart of an apiserver has come. Its [`Mode`] applies in each phase.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Phase {
+    Serving,
+    /// The process has got SIGTERM. It still serves, and `/readyz` fails its check `shutdown`.
+    Stopping,
+    /// The process has closed its port and sent GOAWAY. It serves only its old watches.
+    Draining,
+    Exited,
+    /// The new process serves, and `/readyz` fails until its caches are filled.
+    Starting,
 }
 
 /// How an apiserver behaves.
@@ -121,8 +135,6 @@ pub(crate) enum Mode {
     /// Passes `/readyz`, but answers each client's request with 401 and then closes the connection, as
     /// with a wrong clock or `sa.pub`.
     Unauthorized,
-    /// The port is closed; open connections are served.
-    Closed,
     /// SYNs are dropped, as with a full accept queue or conntrack table; open connections are served.
     QueueFull,
     /// Another server has the address, and presents a certificate of another CA.
@@ -143,6 +155,7 @@ impl Server {
             machine,
             is_balancer,
             mode: Mode::Ready,
+            phase: Phase::Serving,
             incarnation: 0,
             is_in_minority: false,
         }
@@ -153,12 +166,19 @@ impl Server {
         self.mode == Mode::EtcdFrozen || self.is_in_minority
     }
 
-    /// Changes the mode. The server process ends on a crash, on a restart after a shutdown, and
-    /// when another server takes over the address.
+    pub(crate) fn is_port_open(&self) -> bool {
+        self.mode != Mode::Refusing && !matches!(self.phase, Phase::Draining | Phase::Exited)
+    }
+
+    /// Changes the mode. The server process ends on a crash, and when another server takes over the
+    /// address.
     pub(crate) fn set_mode(&mut self, mode: Mode) {
-        let has_ended = mode == Mode::Refusing || self.mode == Mode::Closed;
-        if mode != self.mode && (has_ended || mode.is_stranger() || self.mode.is_stranger()) {
+        let has_ended = mode == Mode::Refusing || mode.is_stranger() || self.mode.is_stranger();
+        if mode != self.mode && has_ended {
             self.incarnation += 1;
+            if matches!(self.phase, Phase::Stopping | Phase::Draining) {
+                self.phase = Phase::Exited;
+            }
         }
         self.mode = mode;
     }
@@ -236,6 +256,16 @@ impl State {
     pub(crate) fn set_mode(&mut self, machine: MachineId, mode: Mode) {
         if let Some(server) = self.servers.get_mut(&api_address(machine)) {
             server.set_mode(mode);
+        }
+    }
+
+    /// Does nothing on a machine without a server.
+    pub(crate) fn set_phase(&mut self, machine: MachineId, phase: Phase) {
+        if let Some(server) = self.servers.get_mut(&api_address(machine)) {
+            server.phase = phase;
+            if phase == Phase::Exited {
+                server.incarnation += 1;
+            }
         }
     }
 

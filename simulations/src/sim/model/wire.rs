@@ -122,8 +122,29 @@ pub(crate) fn shown(content: &[u8]) -> Option<ServerIdentity> {
     })
 }
 
-/// A pseudo status code. It stands for HTTP 500 with a failed etcd check in the body.
-pub(crate) const ETCD_FAILED: u16 = 599;
+/// Bits above the status code of an answer to `/readyz`. Each stands for HTTP 500 with a failed
+/// check in the body.
+pub(crate) const ETCD_FAILED: u16 = 1 << 15;
+pub(crate) const INFORMER_SYNC_FAILED: u16 = 1 << 14;
+pub(crate) const SHUTDOWN_FAILED: u16 = 1 << 13;
+
+/// The lines that a real apiserver writes for the failed checks in this status.
+pub(crate) fn readyz_body(status: u16) -> String {
+    let mut body = String::new();
+    for (bit, line) in [
+        (ETCD_FAILED, "[-]etcd failed: reason withheld\n"),
+        (
+            INFORMER_SYNC_FAILED,
+            "[-]informer-sync failed: reason withheld\n",
+        ),
+        (SHUTDOWN_FAILED, "[-]shutdown failed: reason withheld\n"),
+    ] {
+        if status & bit != 0 {
+            body.push_str(line);
+        }
+    }
+    body
+}
 
 /// A request or response on an HTTP/2 stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

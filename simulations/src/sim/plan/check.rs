@@ -207,7 +207,10 @@ fn check_step(plan: &Plan, step: &Step) -> Result<()> {
                 Span(MAX_FREEZE)
             );
         }
-        Fault::AgentKilled { .. } | Fault::AgentFrozen { .. } | Fault::AgentRestart { .. } => {
+        Fault::AgentStopped { .. }
+        | Fault::AgentKilled { .. }
+        | Fault::AgentFrozen { .. }
+        | Fault::AgentRestart { .. } => {
             ensure!(
                 step.at >= START_TIME,
                 "agents are still starting until {}",
@@ -231,9 +234,8 @@ fn check_step(plan: &Plan, step: &Step) -> Result<()> {
 /// Rejects overlapping faults of the same process, because ending one would also end the other.
 fn check_overlap(plan: &Plan, later: &Step, earlier: &Step) -> Result<()> {
     let end = |step: &Step| step.at.saturating_add(step.lasts.unwrap_or(Ms::MAX));
-    let (server, agent) = (Fault::sets_server, Fault::sets_agent);
-    let conflicts = server(&later.fault) && server(&earlier.fault)
-        || agent(&later.fault) && agent(&earlier.fault);
+    let conflicts =
+        later.fault.conflicts_with(&earlier.fault) || earlier.fault.conflicts_with(&later.fault);
     if conflicts && later.at < end(earlier) && earlier.at < end(later) {
         let is_apart = plan
             .targets(&later.fault)?
@@ -248,19 +250,25 @@ fn check_overlap(plan: &Plan, later: &Step, earlier: &Step) -> Result<()> {
 }
 
 impl Fault {
-    fn sets_server(&self) -> bool {
-        use Fault::{Apiserver, Balancer, PowerOff, Shutdown};
-        matches!(
-            self,
-            Apiserver { .. } | Shutdown { .. } | Balancer { .. } | PowerOff { .. }
-        )
-    }
-
-    fn sets_agent(&self) -> bool {
-        use Fault::{AgentFrozen, AgentKilled, PowerOff};
-        matches!(
-            self,
-            AgentKilled { .. } | AgentFrozen { .. } | PowerOff { .. }
-        )
+    /// Whether both faults change the same state of a process. Lists each pair in one order only.
+    fn conflicts_with(&self, other: &Fault) -> bool {
+        use Fault::{
+            AgentFrozen, AgentKilled, AgentStopped, Apiserver, Balancer, PowerOff, Shutdown,
+        };
+        match (self, other) {
+            // A server outside the cluster does not take part in a shutdown.
+            (Shutdown { .. }, Apiserver { mode, .. }) => mode.is_stranger(),
+            (Shutdown { .. }, Shutdown { .. })
+            | (
+                Apiserver { .. } | Balancer { .. } | PowerOff { .. },
+                Apiserver { .. } | Balancer { .. } | PowerOff { .. },
+            )
+            | (
+                AgentKilled { .. } | AgentFrozen { .. },
+                AgentKilled { .. } | AgentFrozen { .. } | AgentStopped { .. } | PowerOff { .. },
+            )
+            | (AgentStopped { .. }, AgentStopped { .. }) => true,
+            _ => false,
+        }
     }
 }

@@ -211,8 +211,8 @@ pub(crate) enum Fault {
         of: Names,
         mode: Mode,
     },
-    /// Apiservers shut down gracefully. They report for `delay` that they are not ready, close their
-    /// port, and serve their watches for 10 s more.
+    /// Apiservers get SIGTERM, and start again when the step ends. `delay` is their
+    /// `--shutdown-delay-duration`. Other faults of these apiservers can overlap the step.
     Shutdown {
         of: Names,
         #[serde(default, with = "span")]
@@ -224,6 +224,10 @@ pub(crate) enum Fault {
     },
     /// Machines are without power. If the fault begins at time 0, it models nodes that join later.
     PowerOff {
+        of: Names,
+    },
+    /// Agents get SIGTERM, as in a reboot, and start again when the step ends.
+    AgentStopped {
         of: Names,
     },
     AgentKilled {
@@ -381,6 +385,7 @@ impl Plan {
             Fault::Apiserver { of, .. }
             | Fault::Shutdown { of, .. }
             | Fault::PowerOff { of }
+            | Fault::AgentStopped { of }
             | Fault::AgentKilled { of }
             | Fault::AgentFrozen { of }
             | Fault::AgentRestart { of }

@@ -11,6 +11,7 @@ use prismesh::internal::gossip::Keyring;
 use prismesh::internal::world::{Clock, Datagram, Net, World};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
 
 use crate::sim::model::mutator::Mutator;
 use crate::sim::model::programs::prober::SimProber;
@@ -28,6 +29,8 @@ const HANDOVER_PAUSE: Duration = Duration::from_millis(100);
 pub(super) enum Command {
     /// Does nothing if the agent runs, or the machine has no power.
     Start,
+    /// SIGTERM.
+    Stop,
     Kill,
     HandOver,
 }
@@ -57,6 +60,7 @@ impl Service {
                     self.set_state(ProcessState::Off);
                     None
                 }
+                (Command::Stop, Some((run, agent))) => self.stop(run, agent, &mut commands).await?,
                 (Command::HandOver, Some((run, agent))) => self.hand_over(run, agent).await?,
                 (_, running) => running,
             };
@@ -123,6 +127,42 @@ impl Service {
             tokio::spawn(root_service::serve(host, agent.pod_orders()));
         }
         Ok(agent)
+    }
+
+    /// Stops the agent as its process does at SIGTERM. `Kill` interrupts that, and `Start` waits for
+    /// its end.
+    async fn stop(
+        &self,
+        run: RunId,
+        agent: Agent,
+        commands: &mut mpsc::UnboundedReceiver<Command>,
+    ) -> Result<Option<(RunId, Agent)>> {
+        let mut stopping = Box::pin(async {
+            agent.linger().await;
+            // From here on, the redirect has ended, and the agent only drains.
+            self.set_state(ProcessState::Off);
+            agent.stop(CancellationToken::new()).await;
+        });
+        let mut last = Command::Stop;
+        while !matches!(last, Command::Kill) {
+            tokio::select! {
+                biased;
+                Some(command) = commands.recv() => {
+                    if !matches!(command, Command::HandOver) {
+                        last = command;
+                    }
+                }
+                () = &mut stopping => break,
+            }
+        }
+        self.end(run);
+        drop(stopping);
+        self.set_state(ProcessState::Off);
+        if !matches!(last, Command::Start) {
+            return Ok(None);
+        }
+        let next = self.host.sim.core().new_run(self.host.machine);
+        Ok(Some((next, self.start(next, None).await?)))
     }
 
     async fn hand_over(&self, run: RunId, agent: Agent) -> Result<Option<(RunId, Agent)>> {

@@ -2,22 +2,15 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::Result;
-use tokio::time::sleep;
 
 use super::agent::Command;
 use super::cluster::LiveCluster;
-use crate::sim::model::state::{
-    Impairment, MachineId, Mode, Ms, ProcessState, Rule, Traffic, api_address,
-};
-use crate::sim::model::wire::Verb;
+use super::restart::Apiserver;
+use crate::sim::model::state::{Impairment, MachineId, Mode, ProcessState, Rule, Traffic};
 use crate::sim::model::world::Sim;
 use crate::sim::plan::{Fault, Plan};
-
-/// How long an apiserver serves its watches after it has closed its port.
-const SHUTDOWN_TIME: Duration = Duration::from_secs(10);
 
 /// Begins or ends the step with this index.
 pub(super) fn apply(cluster: &LiveCluster, plan: &Plan, id: usize, begins: bool) -> Result<()> {
@@ -40,13 +33,17 @@ pub(super) fn apply(cluster: &LiveCluster, plan: &Plan, id: usize, begins: bool)
     match fault {
         Fault::Apiserver { mode, .. } => set_mode(sim, &apiservers, or_ready(*mode)),
         Fault::Balancer { mode } => set_mode(sim, &machines, or_ready(*mode)),
-        Fault::Shutdown { delay, .. } if begins => {
-            set_mode(sim, &apiservers, Mode::NotReady);
+        Fault::Shutdown { delay, .. } => {
             for machine in apiservers {
-                tokio::spawn(shut_down(sim.clone(), machine, *delay));
+                let sim = sim.clone();
+                let apiserver = Apiserver { sim, machine };
+                if begins {
+                    apiserver.terminate(*delay);
+                } else {
+                    apiserver.start();
+                }
             }
         }
-        Fault::Shutdown { .. } => set_mode(sim, &apiservers, Mode::Ready),
         Fault::PowerOff { .. } => {
             sim.change(|state| {
                 for machine in &machines {
@@ -56,7 +53,10 @@ pub(super) fn apply(cluster: &LiveCluster, plan: &Plan, id: usize, begins: bool)
             });
             cluster.command(&machines, start_or_kill);
         }
-        Fault::AgentKilled { .. } => cluster.command(&machines, start_or_kill),
+        Fault::AgentStopped { .. } if begins => cluster.command(&machines, Command::Stop),
+        Fault::AgentKilled { .. } | Fault::AgentStopped { .. } => {
+            cluster.command(&machines, start_or_kill)
+        }
         Fault::AgentRestart { .. } if begins => cluster.command(&machines, Command::HandOver),
         Fault::AgentRestart { .. } => {}
         Fault::AgentFrozen { .. } => sim.change(|state| {
@@ -88,26 +88,6 @@ fn set_mode(sim: &Sim, machines: &BTreeSet<MachineId>, mode: Mode) {
             .iter()
             .for_each(|machine| state.set_mode(*machine, mode));
     });
-}
-
-/// Shuts an apiserver down gracefully. Stops early if the fault ends and the apiserver restarts.
-async fn shut_down(sim: Sim, machine: MachineId, delay: Ms) {
-    for (pause, mode, verb, next) in [
-        (
-            Duration::from_millis(delay),
-            Mode::NotReady,
-            Verb::NoMore,
-            Mode::Closed,
-        ),
-        (SHUTDOWN_TIME, Mode::Closed, Verb::GoAway, Mode::Refusing),
-    ] {
-        sleep(pause).await;
-        if sim.core().state.server(machine).mode != mode {
-            return;
-        }
-        sim.core().announce_shutdown(api_address(machine), verb);
-        sim.change(|state| state.set_mode(machine, next));
-    }
 }
 
 /// The rules for both directions between two sets of machines. The second is by default all others.

@@ -14,6 +14,7 @@ use cluster::LiveCluster;
 mod agent;
 mod cluster;
 mod faults;
+mod restart;
 
 /// How long the world runs on after the end of a plan, for the requests that are under way.
 const MAX_OVERTIME_SECONDS: u64 = 10;

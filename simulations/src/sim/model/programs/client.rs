@@ -1,21 +1,26 @@
 //! Modelled clients of the API, with the default times of client-go.
+//!
+//! A client keeps its watch and its lease on one connection. After a GOAWAY, the watch stays there
+//! until that connection ends, and the renewals move to a new one.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use tokio::io::AsyncReadExt as _;
+use tokio::sync::{Mutex, Notify, OwnedMutexGuard};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::session::Session;
 use crate::sim::model::log::{self, Answer, ClientKind, Connection, End, Latency, Request};
 use crate::sim::model::mutator::Mutator;
-use crate::sim::model::state::{Mode, Ms, PROXY, ProcessState, State, api_address};
+use crate::sim::model::state::{Mode, Ms, PROXY, Phase, ProcessState, State, api_address};
 use crate::sim::model::wire::{self, Sender, Verb};
-use crate::sim::model::world::Core;
 use crate::sim::model::world::host::Host;
+use crate::sim::model::world::{Core, PodConnection};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest pause before a client connects again, in ms.
@@ -26,12 +31,18 @@ const PING_TIMEOUT: Duration = Duration::from_secs(15);
 /// A failed apiserver leaves the Service `kubernetes` after this time in ms. We measured 15 to 23 s.
 const UNLISTED_AFTER: Ms = 15_000;
 
+/// Held by the connection that renews a client's lease. The value is the time of the first attempt
+/// at a renewal that has not succeeded yet, possibly on an earlier connection.
+type Renewing = OwnedMutexGuard<Option<Ms>>;
+
 #[derive(Clone)]
 pub(crate) struct Client {
     host: Host,
     kind: ClientKind,
     /// Index into the clients of the log.
     id: usize,
+    /// Locked by the connection that carries the client's watch.
+    watching: Arc<Mutex<()>>,
 }
 
 impl Client {
@@ -46,7 +57,12 @@ impl Client {
             events: vec![now],
         });
         drop(core);
-        Client { host, kind, id }
+        Client {
+            host,
+            kind,
+            id,
+            watching: Arc::default(),
+        }
     }
 
     /// Opens a connection for each request, about every `interval` ms, forever.
@@ -72,8 +88,9 @@ impl Client {
             });
             core.log.requests.len() - 1
         };
-        let get =
-            async |session: &mut Session| timeout(REQUEST_TIMEOUT, session.ask(Verb::Get)).await?;
+        let get = async |session: &mut Session, _| {
+            timeout(REQUEST_TIMEOUT, session.ask(Verb::Get)).await?
+        };
         let mut end = self.connect(get).await;
         // client-go retries a GET after a reset or a GOAWAY.
         if matches!(end, End::Broken | End::GoAway) {
@@ -85,20 +102,26 @@ impl Client {
     /// Uses one connection after another, forever.
     pub(crate) async fn keep_connecting(self) {
         let mut rng = self.rng();
-        let mut renewing_since = None;
+        let lease = Arc::new(Mutex::new(None));
         loop {
+            let mut renewing = lease.clone().lock_owned().await;
             let pause = rng.random_range(1..=MAX_RECONNECT_DELAY);
             sleep(Duration::from_millis(pause)).await;
             if !self.has_power() {
-                renewing_since = None;
+                *renewing = None;
                 continue;
             }
             if self.kind.has_watch() {
-                self.connect(async |session| self.watch(session, &mut renewing_since).await)
-                    .await;
+                let client = self.clone();
+                tokio::spawn(async move {
+                    let watch = async |session: &mut Session, index| {
+                        client.watch(session, index, renewing).await
+                    };
+                    client.connect(watch).await
+                });
             } else {
                 let (pause, resets) = (rng.random_range(0..10_000), rng.random());
-                self.connect(async |session| download(session, pause, resets).await)
+                self.connect(async |session, _| download(session, pause, resets).await)
                     .await;
             }
         }
@@ -113,8 +136,8 @@ impl Client {
         self.host.sim.core().state.machines[self.host.machine].up
     }
 
-    /// Opens a connection, runs `work` on it, and logs the outcome.
-    async fn connect(&self, work: impl AsyncFnOnce(&mut Session) -> Result<(), End>) -> End {
+    /// Opens a connection, runs `work` with it and its index in the log, and logs the outcome.
+    async fn connect(&self, work: impl AsyncFnOnce(&mut Session, usize) -> Result<(), End>) -> End {
         let (to, index) = {
             let mut core = self.host.sim.core();
             let (to, opened) = (self.destination(&mut core), core.now);
@@ -124,6 +147,7 @@ impl Client {
                 opened,
                 strangers: Vec::new(),
                 answer: None,
+                has_watch: false,
                 ended: None,
             });
             (to, core.log.connections.len() - 1)
@@ -137,10 +161,12 @@ impl Client {
                     apiserver: session.server.machine,
                     is_relayed: session.server.is_relayed,
                 });
-                self.show_to_root_service(Some(to));
-                let result = work(&mut session).await;
-                self.show_to_root_service(None);
-                result
+                if self.kind == ClientKind::Pod {
+                    self.show_to_root_service(index, to, work(&mut session, index))
+                        .await
+                } else {
+                    work(&mut session, index).await
+                }
             }
             Err(end) => Err(end),
         };
@@ -155,7 +181,7 @@ impl Client {
     fn destination(&self, core: &mut Core) -> SocketAddr {
         let node = self.host.machine;
         if self.kind == ClientKind::Pod {
-            let mut choices = core.pods.entry(node).or_default().targets.clone();
+            let mut choices = core.pod(node).targets.clone();
             if choices.is_empty() {
                 choices = service_endpoints(core);
             }
@@ -171,21 +197,36 @@ impl Client {
         }
     }
 
-    fn show_to_root_service(&self, apiserver: Option<SocketAddr>) {
-        if self.kind == ClientKind::Pod {
-            let mut core = self.host.sim.core();
-            core.pods.entry(self.host.machine).or_default().apiserver = apiserver;
-        }
+    /// Runs `work`, unless the root service resets the pod's connection first.
+    async fn show_to_root_service(
+        &self,
+        index: usize,
+        apiserver: SocketAddr,
+        work: impl Future<Output = Result<(), End>>,
+    ) -> Result<(), End> {
+        let (sim, node) = (&self.host.sim, self.host.machine);
+        let reset = Arc::new(Notify::new());
+        let connection = PodConnection {
+            apiserver,
+            last_received: sim.now(),
+            reset: reset.clone(),
+        };
+        sim.core().pod(node).connections.insert(index, connection);
+        let result = tokio::select! {
+            biased;
+            () = reset.notified() => Err(End::Broken),
+            result = work => result,
+        };
+        sim.core().pod(node).connections.remove(&index);
+        result
     }
 
-    /// Watches, and renews the client's lease, until the connection ends.
-    ///
-    /// `renewing_since` is the time of the first attempt at a renewal that has not succeeded yet,
-    /// possibly on an earlier connection.
+    /// Watches until the connection ends, and renews the client's lease until a GOAWAY.
     async fn watch(
         &self,
         session: &mut Session,
-        renewing_since: &mut Option<Ms>,
+        index: usize,
+        renewing: Renewing,
     ) -> Result<(), End> {
         let (pause, limit) = if self.kind.is_leader() {
             (2, 5)
@@ -193,50 +234,48 @@ impl Client {
             (10, 10)
         };
         let is_http2 = self.kind != ClientKind::Exec;
-        let reset = self
-            .host
-            .sim
-            .core()
-            .pods
-            .entry(self.host.machine)
-            .or_default()
-            .reset
-            .clone();
-        session.send(Verb::Watch, 1).await?;
+        let mut renewing = Some(renewing);
+        let mut watching = None;
         let (mut renewal, mut renew_at) = (1, Instant::now());
         let (mut heard, mut has_pinged) = (Instant::now(), false);
         loop {
             let silence = PING_AFTER + PING_TIMEOUT * u32::from(has_pinged);
             tokio::select! {
                 biased;
-                () = reset.notified(), if self.kind == ClientKind::Pod => return Err(End::Broken),
+                guard = self.watching.lock(), if watching.is_none() => {
+                    watching = Some(guard);
+                    self.host.sim.core().log.connections[index].has_watch = true;
+                    session.send(Verb::Watch, 1).await?;
+                }
                 frame = session.receive() => {
                     let frame = frame?;
                     heard = Instant::now();
                     has_pinged = false;
                     let mut core = self.host.sim.core();
                     let now = core.now;
-                    match frame.verb {
-                        Verb::NoMore if is_http2 => return Err(End::GoAway),
-                        Verb::Event => core.log.clients[self.id].events.push(now),
+                    match (frame.verb, &mut renewing) {
+                        (Verb::NoMore, _) if is_http2 => renewing = None,
+                        (Verb::Event, _) => core.log.clients[self.id].events.push(now),
                         // Match the stream ID, to ignore late answers to earlier renewals.
-                        Verb::Lease if frame.stream == renewal => {
+                        (Verb::Lease, Some(since)) if frame.stream == renewal => {
                             let client = &mut core.log.clients[self.id];
                             client.renewals.push(now);
-                            let began = renewing_since.take().unwrap_or(now);
+                            let began = since.take().unwrap_or(now);
                             client.renewal_latencies.push(Latency { began, took: now - began });
                             renew_at = heard + Duration::from_secs(pause);
                         }
                         _ => {}
                     }
-                    if self.kind == ClientKind::Pod {
-                        core.pods.entry(self.host.machine).or_default().last_received = now;
+                    if let Some(connection) = core.pod(self.host.machine).connections.get_mut(&index) {
+                        connection.last_received = now;
                     }
                 }
                 // After a timeout, the next renewal uses the same connection.
-                () = sleep_until(renew_at), if is_http2 => {
+                () = sleep_until(renew_at), if is_http2 && renewing.is_some() => {
                     renewal += 1;
-                    renewing_since.get_or_insert(self.host.sim.now());
+                    if let Some(since) = &mut renewing {
+                        since.get_or_insert(self.host.sim.now());
+                    }
                     renew_at = Instant::now() + Duration::from_secs(limit);
                     session.send(Verb::Lease, renewal).await?;
                 }
@@ -263,7 +302,10 @@ fn service_endpoints(core: &Core) -> Vec<SocketAddr> {
                 || server.lacks_etcd()
         };
         let since = core.now.saturating_sub(UNLISTED_AFTER);
-        core.history.throughout(since, core.now, has_failed)
+        // An apiserver leaves the Service before it closes its port, and returns when it is ready.
+        let phase = core.state.server(*machine).phase;
+        !matches!(phase, Phase::Serving | Phase::Stopping)
+            || core.history.throughout(since, core.now, has_failed)
     });
     let choices = if listed.is_empty() { unlisted } else { listed };
     choices.into_iter().map(api_address).collect()

@@ -6,7 +6,7 @@ use std::task::{Context, Poll, ready};
 
 use futures_util::future::join_all;
 use prismesh::internal::engine::event::{Certificate, ProbeOutcome, ProbeRequest, ProbeResult};
-use prismesh::internal::probe::dial;
+use prismesh::internal::probe::{dial, main_failed_check};
 use prismesh::internal::world::{BoxFuture, Clock, PingConnection, PingHandshake, Prober, Stream};
 use tokio::io::{AsyncWrite as _, AsyncWriteExt as _};
 use tokio::time::timeout;
@@ -36,16 +36,16 @@ impl SimProber {
     async fn run(&self, request: ProbeRequest) -> ProbeResult {
         let sent = self.clock.now();
         let status = self.get_readyz(&request).await;
-        let has_lost_etcd = status == Ok(wire::ETCD_FAILED);
+        let body = wire::readyz_body(*status.as_ref().unwrap_or(&0));
         let outcome = status.map(|status| ProbeOutcome::Status {
-            code: if has_lost_etcd { 500 } else { status },
+            code: if body.is_empty() { status } else { 500 },
             expired: false,
         });
         ProbeResult {
             endpoint: request.endpoint,
             sent,
             outcome: outcome.unwrap_or_else(|failure| failure),
-            failed_check: has_lost_etcd.then(|| "etcd".to_owned()),
+            failed_check: main_failed_check(body.as_bytes()),
         }
     }
 

@@ -39,12 +39,13 @@ pub(crate) async fn serve(host: Host, mut orders: watch::Receiver<PodOrders>) {
 fn visit(host: &Host, orders: &PodOrders) {
     let mut core = host.sim.core();
     let now = core.now;
-    let pod = core.pods.entry(host.machine).or_default();
-    let quiet_for = Duration::from_millis(now - pod.last_received);
+    let pod = core.pod(host.machine);
     pod.targets = orders.targets.iter().map(|target| target.addr()).collect();
-    let apiserver = pod.apiserver.map(Endpoint::from);
-    let quiet_time = apiserver.and_then(|endpoint| orders.evicted.get(&endpoint));
-    if quiet_time.is_some_and(|time| quiet_for >= *time) {
-        pod.reset.notify_waiters();
+    for connection in pod.connections.values() {
+        let quiet_for = Duration::from_millis(now - connection.last_received);
+        let quiet_time = orders.evicted.get(&Endpoint::from(connection.apiserver));
+        if quiet_time.is_some_and(|time| quiet_for >= *time) {
+            connection.reset.notify_one();
+        }
     }
 }

@@ -7,7 +7,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::support::{api, host, in_virtual_time, state, with_apiserver};
 use crate::sim::model::programs::session::Session;
-use crate::sim::model::state::{Mode, State};
+use crate::sim::model::state::{Mode, Phase, State};
 use crate::sim::model::wire::{Sender, Verb};
 use crate::sim::model::world::Sim;
 use crate::sim::model::world::tcp::Owner;
@@ -85,17 +85,31 @@ fn without_etcd_only_the_request_that_starts_a_check_waits_for_it() {
 
 #[test]
 fn a_closed_port_or_full_queue_leaves_open_connections_alone() {
-    for (mode, refused) in [
-        (Mode::Closed, io::ErrorKind::ConnectionRefused),
-        (Mode::QueueFull, io::ErrorKind::TimedOut),
+    for (mode, phase, refused) in [
+        (
+            Mode::Ready,
+            Phase::Draining,
+            io::ErrorKind::ConnectionRefused,
+        ),
+        (Mode::QueueFull, Phase::Serving, io::ErrorKind::TimedOut),
     ] {
         in_virtual_time(with_server(), async |sim| {
             let mut session = connected(&sim).await;
             set_mode(&sim, mode);
+            sim.change(|state| state.set_phase(1, phase));
             assert_eq!(dialled(&sim).await, Err(refused));
             assert_eq!(takes(&mut session, Verb::Get).await, ms(3));
-            set_mode(&sim, Mode::Ready);
-            assert_eq!(dialled(&sim).await, Ok(()));
         });
     }
+}
+
+#[test]
+fn pings_do_not_keep_a_connection_open() {
+    in_virtual_time(with_server(), async |sim| {
+        let mut session = connected(&sim).await;
+        sleep(ms(85_000)).await;
+        session.ask(Verb::Ping).await.expect("still open");
+        sleep(ms(10_000)).await;
+        session.ask(Verb::Ping).await.expect_err("closed");
+    });
 }

@@ -14,13 +14,15 @@ use super::tcp::Piece;
 use super::{Core, WorldEvent};
 use crate::sim::model::log::Checks;
 use crate::sim::model::mutator::Mutator;
-use crate::sim::model::state::{ConnId, MachineId, Mode, Ms, Server, State};
+use crate::sim::model::state::{ConnId, MachineId, Mode, Ms, Phase, Server, State};
 use crate::sim::model::wire::{self, Frame, Sender, ServerIdentity, Verb};
 
 /// The least time for any answer, in ms.
 const MIN_ANSWER_TIME: Ms = 1;
 /// Interval of events on a watch, in ms.
 const WATCH_EVENT_INTERVAL: Ms = 2_000;
+/// An apiserver closes a connection that has had no request for this long, in ms. Pings do not count.
+const IDLE_TIMEOUT: Ms = 90_000;
 
 #[derive(Debug, Default)]
 pub(crate) struct Apiservers {
@@ -47,6 +49,8 @@ struct ServedConnection {
     /// The server has sent its handshake.
     has_spoken: bool,
     has_watch: bool,
+    /// When the connection was accepted, or had its last request.
+    used: Ms,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -71,6 +75,7 @@ impl Core {
             sender: None,
             has_spoken: false,
             has_watch: false,
+            used: self.now,
         };
         self.apiservers.served.insert(conn, served);
         if !self.apiservers.has_watch_timer {
@@ -185,6 +190,9 @@ impl Core {
             return;
         };
         let sender = served.sender;
+        if frame.verb != Verb::Ping {
+            served.used = now;
+        }
         if frame.verb == Verb::Watch {
             served.has_watch = true;
             self.load(addr).add_watcher(now);
@@ -198,7 +206,15 @@ impl Core {
             Mode::Capacity(_) if frame.verb != Verb::Ping => self.load(addr).delay(now),
             _ => self.answer_delay(addr, mode),
         };
-        let answer = |status| Frame { status, ..frame };
+        let failed_check = match (frame.verb, server.phase) {
+            (Verb::Readyz, Phase::Stopping) => wire::SHUTDOWN_FAILED,
+            (Verb::Readyz, Phase::Starting) => wire::INFORMER_SYNC_FAILED,
+            _ => 0,
+        };
+        let answer = |code: u16| Frame {
+            status: code | failed_check,
+            ..frame
+        };
         match (frame.verb, mode) {
             (Verb::AnswerAndClose | Verb::AnswerAndReset, _) => {
                 self.send(conn, 1, Piece::Data(wire::LARGE_ANSWER.clone()));
@@ -221,16 +237,10 @@ impl Core {
                     check: 0,
                 });
             }
-            (Verb::Readyz, Mode::NotReady | Mode::Closed) => {
-                self.prepare(conn, delay, answer(500).encode());
-            }
+            (Verb::Readyz, Mode::NotReady) => self.prepare(conn, delay, answer(500).encode()),
             (Verb::Readyz, Mode::Overloaded) => self.prepare(conn, delay, answer(429).encode()),
             (Verb::Readyz | Verb::Ping, _) => self.prepare(conn, delay, answer(200).encode()),
-            (_, Mode::Unauthorized) => {
-                self.send(conn, 1, Piece::Data(Frame::ask(Verb::GoAway, 0).encode()));
-                self.apiserver_lost(conn);
-                self.drop_end(conn, 1);
-            }
+            (_, Mode::Unauthorized) => self.go_away(conn),
             _ if server.lacks_etcd() => {
                 let bytes = answer(200).encode();
                 self.apiservers.postponed.push(Answer { conn, bytes });
@@ -270,6 +280,19 @@ impl Core {
             self.send(conn, 1, Piece::Data(Frame::ask(Verb::Event, 1).encode()));
         }
         self.at(self.now + WATCH_EVENT_INTERVAL, WorldEvent::Watches);
+    }
+
+    pub(crate) fn close_idle_connections(&mut self) {
+        let is_idle = |served: &ServedConnection| {
+            !served.has_watch
+                && served.used + IDLE_TIMEOUT <= self.now
+                && self.state.servers[&served.server].mode != Mode::Hung
+        };
+        let all = self.apiservers.served.iter();
+        let idle = all.filter(|(_, served)| is_idle(served));
+        for conn in idle.map(|(conn, _)| *conn).collect::<Vec<_>>() {
+            self.go_away(conn);
+        }
     }
 
     /// Resets the connections of servers whose process has ended, and continues postponed work of
@@ -320,16 +343,21 @@ impl Core {
     pub(crate) fn announce_shutdown(&mut self, server: SocketAddr, verb: Verb) {
         for conn in self.connections_of(server) {
             let served = &self.apiservers.served[&conn];
-            let (has_spoken, has_watch) = (served.has_spoken, served.has_watch);
-            // Without a handshake there is no HTTP/2 to send GOAWAY on.
-            if has_spoken {
-                let verb = if has_watch { verb } else { Verb::GoAway };
+            if served.has_watch && verb == Verb::NoMore {
                 self.send(conn, 1, Piece::Data(Frame::ask(verb, 0).encode()));
-            }
-            if verb == Verb::GoAway || !has_watch {
-                self.apiserver_lost(conn);
-                self.drop_end(conn, 1);
+            } else {
+                self.go_away(conn);
             }
         }
+    }
+
+    /// Closes a connection gracefully.
+    fn go_away(&mut self, conn: ConnId) {
+        // Without a handshake there is no HTTP/2 to send GOAWAY on.
+        if self.apiservers.served[&conn].has_spoken {
+            self.send(conn, 1, Piece::Data(Frame::ask(Verb::GoAway, 0).encode()));
+        }
+        self.apiserver_lost(conn);
+        self.drop_end(conn, 1);
     }
 }

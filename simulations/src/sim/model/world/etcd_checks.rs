@@ -34,7 +34,7 @@ struct Check {
 pub(super) struct Readyz {
     pub(super) server: SocketAddr,
     pub(super) conn: ConnId,
-    /// The response to send. Each check that fails sets its status to `ETCD_FAILED`.
+    /// The response to send. Each check that fails sets `ETCD_FAILED` in its status.
     pub(super) answer: Frame,
     /// Index of the next check.
     pub(super) check: usize,
@@ -64,7 +64,7 @@ impl Core {
                 check.has_failed = false;
             }
             if check.has_failed {
-                request.answer.status = ETCD_FAILED;
+                request.answer.status |= ETCD_FAILED;
             }
             request.check += 1;
         }
@@ -80,7 +80,7 @@ impl Core {
         };
         etcd.checks.entry(request.server).or_default()[request.check].has_failed = has_failed;
         if has_failed {
-            request.answer.status = ETCD_FAILED;
+            request.answer.status |= ETCD_FAILED;
         }
         request.check += 1;
         self.check_etcd(request);

@@ -54,7 +54,7 @@ pub(crate) struct Core {
     pub(crate) udp: Udp,
     pub(crate) apiservers: Apiservers,
     pub(crate) runs: BTreeMap<RunId, AgentProcess>,
-    pub(crate) pods: BTreeMap<MachineId, Pod>,
+    pods: BTreeMap<MachineId, Pod>,
     pub(crate) log: Log,
     due: BinaryHeap<Reverse<(Ms, u64, WorldEvent)>>,
     queued: u64,
@@ -65,11 +65,15 @@ pub(crate) struct Core {
 /// The state that a node's modelled pod shares with the root service of that node.
 #[derive(Default)]
 pub(crate) struct Pod {
-    /// The apiserver of the pod's established connection.
-    pub(crate) apiserver: Option<SocketAddr>,
-    pub(crate) last_received: Ms,
+    /// The pod's established connections, by their index in the log.
+    pub(crate) connections: BTreeMap<usize, PodConnection>,
     /// The apiservers to which the pod's new connections are redirected; empty without a redirect.
     pub(crate) targets: Vec<SocketAddr>,
+}
+
+pub(crate) struct PodConnection {
+    pub(crate) apiserver: SocketAddr,
+    pub(crate) last_received: Ms,
     pub(crate) reset: Arc<Notify>,
 }
 
@@ -119,7 +123,7 @@ pub(crate) enum WorldEvent {
     Answer(apiserver::Answer),
     /// The check of etcd with this number fails, unless etcd has answered.
     EtcdTimeout(u64),
-    /// Apiservers send events on their watches.
+    /// Apiservers send events on their watches, and close idle connections.
     Watches,
 }
 
@@ -225,6 +229,10 @@ impl Core {
         rng(self.seed, stream)
     }
 
+    pub(crate) fn pod(&mut self, node: MachineId) -> &mut Pod {
+        self.pods.entry(node).or_default()
+    }
+
     pub(crate) fn at(&mut self, at: Ms, due: WorldEvent) {
         self.queued += 1;
         self.due.push(Reverse((at.max(self.now), self.queued, due)));
@@ -248,7 +256,10 @@ impl Core {
                 WorldEvent::Keepalive { conn } => self.keepalive(conn),
                 WorldEvent::Answer(answer) => self.answer_due(answer),
                 WorldEvent::EtcdTimeout(number) => self.finish_etcd_check(number, true),
-                WorldEvent::Watches => self.send_watch_events(),
+                WorldEvent::Watches => {
+                    self.send_watch_events();
+                    self.close_idle_connections();
+                }
             }
         }
     }

@@ -432,7 +432,7 @@ impl Core {
             if server.mode == Mode::QueueFull {
                 return;
             }
-            let accepts = !matches!(server.mode, Mode::Refusing | Mode::Dropping | Mode::Closed);
+            let accepts = server.is_port_open() && server.mode != Mode::Dropping;
             if accepts {
                 self.own(id, Owner::Apiserver);
                 self.apiserver_accepts(to, id);
@@ -443,7 +443,7 @@ impl Core {
             if mode == Some(Mode::QueueFull) {
                 return;
             }
-            let refusing = matches!(mode, Some(Mode::Refusing | Mode::Closed));
+            let refusing = mode == Some(Mode::Refusing);
             let there =
                 |listening: &&mut ListenSocket| !refusing && listens_at(listening.ip, to.ip());
             match self
