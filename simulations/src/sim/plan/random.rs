@@ -6,7 +6,7 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use super::check::check;
 use super::{Cluster, Fault, Names, NodeGroup, Plan, RoundTrip, Step};
-use crate::sim::model::state::{Mode, Traffic};
+use crate::sim::model::state::{Mode, Ms, Traffic};
 
 /// Every plan whose number is a multiple of this goes on without faults for long enough that
 /// connections are rebalanced.
@@ -52,15 +52,65 @@ pub(crate) fn plan(number: u64) -> Plan {
         steps: Vec::new(),
         lasts: if is_long { 1_140_000 } else { 120_000 },
     };
-    for _ in 0..rng.random_range(1..=5) {
-        plan.steps.push(step(rng));
-        // Two faults of one process cannot overlap.
+    let count = rng.random_range(1..=5);
+    let mut steps: Vec<Step> = (0..count).map(|_| step(rng)).collect();
+    if rng.random() {
+        steps.splice(..0, troubled_restart(rng));
+    }
+    for step in steps {
+        plan.steps.push(step);
+        // Most faults of one process cannot overlap.
         if check(&plan).is_err() {
             plan.steps.pop();
         }
     }
     plan.steps.sort_by_key(|step| step.at);
     plan
+}
+
+/// An apiserver restarts gracefully, and meets lost etcd, a hang or a loss of power meanwhile. Its
+/// node's agent may stop too, as in a reboot.
+fn troubled_restart(rng: &mut StdRng) -> Vec<Step> {
+    let of = Names::One(format!("cp-{}", rng.random_range(1..=3)));
+    let signalled = rng.random_range(10_000..40_000);
+    let started = signalled + rng.random_range(5_000..70_000);
+    let until_start = |at, fault| Step {
+        at,
+        lasts: Some(started - at),
+        fault,
+    };
+    let shutdown = Fault::Shutdown {
+        of: of.clone(),
+        delay: rng.random_range(0..4) * 5_000,
+    };
+    let mut steps = vec![until_start(signalled, shutdown)];
+    if rng.random() {
+        let at = signalled - rng.random_range(0..=2_000);
+        steps.push(until_start(at, Fault::AgentStopped { of: of.clone() }));
+    }
+
+    // Most phases are short, so a uniform choice of the time would rarely hit them.
+    let moments = [
+        signalled,
+        signalled + rng.random_range(0..15_000),
+        rng.random_range(signalled..started),
+        started + rng.random_range(0..5_000),
+    ];
+    let apiserver = |mode| Fault::Apiserver {
+        of: of.clone(),
+        mode,
+    };
+    let faults = [
+        apiserver(Mode::EtcdFrozen),
+        apiserver(Mode::Hung),
+        Fault::PowerOff { of: of.clone() },
+    ];
+    steps.push(Step {
+        at: *moments.choose(rng).expect("a moment"),
+        lasts: Some(duration(rng)),
+        fault: faults.choose(rng).expect("a fault").clone(),
+    });
+    steps
 }
 
 fn step(rng: &mut StdRng) -> Step {
@@ -123,15 +173,18 @@ fn step(rng: &mut StdRng) -> Step {
             ms: rng.random_range(5..100),
         },
     ];
-    // Mix short faults, which must not reset connections, with long ones, which need a failover.
-    let durations = if rng.random_bool(0.3) {
-        100..3_000
-    } else {
-        3_000..40_000
-    };
     Step {
         at: rng.random_range(10_000..90_000),
-        lasts: Some(rng.random_range(durations)),
+        lasts: Some(duration(rng)),
         fault: faults.choose(rng).expect("a fault").clone(),
+    }
+}
+
+/// Mixes short faults, which must not reset connections, with long ones, which need a failover.
+fn duration(rng: &mut StdRng) -> Ms {
+    if rng.random_bool(0.3) {
+        rng.random_range(100..3_000)
+    } else {
+        rng.random_range(3_000..40_000)
     }
 }
