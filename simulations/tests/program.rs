@@ -82,6 +82,29 @@ fn hangs_that_pings_miss_cost_leases_only_without_prismesh() {
     }
 }
 
+#[test]
+#[ignore = "computes for long: .ci/run long-tests"]
+fn a_shutdown_without_etcd_costs_leases_only_without_prismesh() {
+    for scenario in ["shutdown-without-etcd", "control-plane-reboots"] {
+        let printed = expect(&format!("run --cluster {scenario}.yaml"), 0, &[]);
+        assert!(
+            matches!(row(&printed, "lost leases")[..], [0, (1..)]),
+            "{printed}"
+        );
+    }
+}
+
+#[test]
+#[ignore = "computes for long: .ci/run long-tests"]
+fn a_watch_outlasts_a_goaway_and_is_reset_if_the_power_fails() {
+    let run = "run --cluster off-during-a-shutdown.yaml";
+    let printed = expect(run, 0, &["kept      2."]);
+    assert!(
+        matches!(row(&printed, "cut watches")[..], [(1..), (1..)]),
+        "{printed}"
+    );
+}
+
 /// Runs two zones, 20 ms apart, for 17 minutes. The first has two apiservers and both workers.
 fn run_for_long(steps: impl Iterator<Item = String>) -> String {
     let file = tempfile::NamedTempFile::new().expect("a file");
