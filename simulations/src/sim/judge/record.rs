@@ -15,8 +15,6 @@ const DISCOVERY_TIME: Ms = 5_000;
 const GREETING_TIME: Ms = 1_000;
 /// An agent has noticed that an apiserver is healthy again after this time, in ms.
 const RECOVERY_TIME: Ms = 90_000;
-/// A node must notice lost etcd if the apiserver's port stays open, and gossip works, for this many ms.
-const ETCD_DETECTION_TIME: Ms = 5_000;
 /// The longest round trip of a healthy path, in ms. Beyond it, connecting with TLS takes about a
 /// second or more.
 const MAX_ROUND_TRIP: u32 = 300;
@@ -205,17 +203,15 @@ impl Record<'_> {
         from: Ms,
         to: Ms,
     ) -> bool {
-        self.history.spans(from, to).all(|(begin, _, state)| {
+        self.history.throughout(from, to, |state| {
             let server = state.server(apiserver);
             let is_reached = state.round_trip(node, apiserver, Traffic::Api).open
                 && server.mode != Mode::Dropping;
             match Condition::of(state, node, apiserver) {
-                Condition::WithoutEtcd => {
-                    begin >= from + ETCD_DETECTION_TIME
-                        || server.is_port_open() && gossips(state, node, apiserver)
-                }
-                // Behind a closed port, no agent can see what the process does.
-                _ if server.phase == Phase::Draining && is_reached => false,
+                // A refused dial says nothing about the watches of a stopping apiserver. It may hang,
+                // lack etcd, or have lost them in a short loss of power.
+                _ if is_reached && matches!(server.phase, Phase::Draining | Phase::Exited) => false,
+                Condition::WithoutEtcd => gossips(state, node, apiserver),
                 condition => condition.is_failed(),
             }
         })
