@@ -22,7 +22,8 @@ use crate::sim::play::{self, Job};
 use crate::sim::report::Report;
 use crate::sim::report::timeline::Timeline;
 
-/// Each line has a plan's name or `*`, the number of a promise that it breaks, and a remark.
+/// Each line has a plan's name or `*`, the number of a promise that it breaks, a ceiling for the
+/// mean seconds without a lease of a run, and a remark.
 const KNOWN_FAILURES: &str = include_str!("../../../known-failures.txt");
 
 /// The result of one job, which the child process sends to its parent.
@@ -84,17 +85,21 @@ impl Runner {
         if plan.cluster.balancer.is_some() {
             report.verdict.compare(&report.with, &report.without);
         }
-        report.known_failures = self.known_failures(name);
+        report.known_failures = self.known_failures(name, &report.with);
         Ok(report)
     }
 
     /// The promises that this plan is known to break, except the one that the mutator targets.
-    fn known_failures(&self, name: &str) -> Vec<usize> {
+    /// Beyond its ceiling, a failure is new.
+    fn known_failures(&self, name: &str, figures: &Figures) -> Vec<usize> {
+        let seconds = figures.seconds_without_lease() / self.seeds.clone().count() as f64;
         let mut promises = Vec::new();
         for line in KNOWN_FAILURES.lines() {
-            let mut words = line.split_whitespace();
-            if words.next().is_some_and(|plan| plan == name || plan == "*") {
-                promises.extend(words.next().and_then(|word| word.parse::<usize>().ok()));
+            if let [plan, promise, ceiling, ..] = line.split_whitespace().collect::<Vec<_>>()[..]
+                && (plan == name || plan == "*")
+                && ceiling.parse().is_ok_and(|ceiling: f64| seconds <= ceiling)
+            {
+                promises.extend(promise.parse::<usize>().ok());
             }
         }
         promises.retain(|promise| {

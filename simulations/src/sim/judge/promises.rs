@@ -12,6 +12,10 @@ const FAILOVER_TIME: Ms = 8_000;
 const MEMORY: Ms = 30_000;
 /// Promise 2: a failover target still counts as healthy if its faults total at most this many ms.
 const NEGLIGIBLE_FAULT: Ms = 500;
+/// Promise 2 does not cover starvation for `LONGER_PATH_TIME` after the node's round trip has risen
+/// by this many ms.
+const LONGER_PATH: u32 = 100;
+const LONGER_PATH_TIME: Ms = 120_000;
 /// Promise 3: a fault that lasts at most this long must not cause a connection reset.
 const SHORT_FAULT: Ms = 3_000;
 /// Promise 3: the same for a connection without HTTP/2. The promise is 30 s, of which the first
@@ -116,7 +120,8 @@ pub(super) fn leader_fails_over(
         };
         let was_slow = Condition::of(state, node, apiserver) == Condition::WithoutEtcd
             && history.time_with(began.saturating_sub(FAILOVER_TIME), began, is_slow) > SHORT_FAULT;
-        if was_slow || !stays(apiserver, Condition::Healthy, since, began) {
+        let looks_gradual = since < began && has_longer_path(record, node, apiserver, began);
+        if was_slow || looks_gradual || !stays(apiserver, Condition::Healthy, since, began) {
             continue;
         }
         let mut others = record
@@ -166,6 +171,22 @@ pub(super) fn leader_fails_over(
             verdict.check(2, is_kept, || describe("lost its lease"));
         }
     }
+}
+
+/// Whether the node's round trip to the apiserver has risen considerably shortly before `at`.
+fn has_longer_path(record: &Record<'_>, node: MachineId, apiserver: MachineId, at: Ms) -> bool {
+    let spans = record
+        .history
+        .spans(at.saturating_sub(LONGER_PATH_TIME), at);
+    let mut lowest = u32::MAX;
+    for (.., state) in spans {
+        let delay = state.round_trip(node, apiserver, Traffic::Api).delay;
+        if delay.saturating_sub(lowest) >= LONGER_PATH {
+            return true;
+        }
+        lowest = lowest.min(delay);
+    }
+    false
 }
 
 /// Promise 3: a connection is cut only if its apiserver has crashed, or has been in trouble for more
