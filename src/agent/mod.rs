@@ -54,7 +54,7 @@ use driver::{Command, Driver, DriverQueues};
 /// Capacity of each channel to the policy engine's task. If the proxy's channel is full, the proxy
 /// drops its events instead of waiting.
 const QUEUE_CAPACITY: usize = 1024;
-/// How long a control-plane node's agent goes on after the request to stop. It needs about 5 s to
+/// How long a control-plane node's agent goes on after the request to stop. It needs about 6 s to
 /// report lost etcd. The rest is for an etcd that is signalled later, or is slow to stop.
 const LINGER_TIME: Duration = Duration::from_secs(10);
 

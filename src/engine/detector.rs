@@ -160,13 +160,18 @@ impl History {
         self.unanswered
     }
 
+    pub(super) fn is_unmeasured(&self) -> bool {
+        self.newest == Some(Interval::Unmeasured)
+    }
+
     pub(super) fn is_unreachable(&self) -> bool {
         self.unreachable > 0
     }
 
     /// Whether this apiserver is silent, and a load balancer may still lead to it.
     pub(super) fn may_silence_load_balancer(&self) -> bool {
-        self.unanswered > 0 && self.unreachable < LOAD_BALANCER_CHECK_INTERVALS
+        (self.unanswered > 0 || self.unanswered_dials > 0)
+            && self.unreachable.max(self.unanswered_dials) < LOAD_BALANCER_CHECK_INTERVALS
     }
 
     pub(super) fn is_slow(&self) -> bool {

@@ -133,7 +133,7 @@ impl Engine {
         let has_closed_interval = self.advance_interval();
         let context = self.context();
         for monitor in self.monitors.values_mut() {
-            monitor.update_excuse(context);
+            monitor.update_excuse(self.now, context);
             monitor.start_checks(self.now, context, &mut self.effects);
         }
 
@@ -287,7 +287,7 @@ impl Engine {
             ..Entry::default()
         };
         for (endpoint, history) in histories.into_iter().take(2 * policy::MAX_ENDPOINTS) {
-            self.monitor(endpoint, &entry).pinger.history = history;
+            self.monitor(endpoint, &entry).pinger.inherit(history);
         }
         self.change(|_| {});
     }

@@ -24,6 +24,7 @@ use super::event::{
 use super::jitter::Jitter;
 use super::latency::Latency;
 use super::pinger::{OVERLOAD_INTERVALS, Pinger};
+use super::policy::LASTING_FAULT_TIME;
 use super::probe_schedule::{MIN_RECHECK_DELAY, ProbeSchedule};
 use super::readiness::Readiness;
 use super::selection::{Candidate, Distance, Locality, Score, UpstreamPath};
@@ -163,11 +164,12 @@ impl Monitor {
         }
     }
 
-    pub(super) fn update_excuse(&mut self, context: Context) {
+    pub(super) fn update_excuse(&mut self, now: Moment, context: Context) {
         self.is_excused = self.entry.is_load_balancer()
             && context.has_silent_backend
             && self.pinger.accepts_dials()
-            && !self.is_rejected();
+            && !self.is_rejected()
+            && self.tracker.unready_time(now) < LASTING_FAULT_TIME;
     }
 
     pub(super) fn failures(&self) -> u32 {

@@ -234,6 +234,14 @@ impl Ping {
 }
 
 impl Pinger {
+    /// Continues the history of the previous agent process, and its test connections.
+    pub(super) fn inherit(&mut self, history: History) {
+        self.history = history;
+        if history.is_unmeasured() {
+            self.last_dial = Dial::Unanswered;
+        }
+    }
+
     pub(super) fn is_connected(&self) -> bool {
         self.connection.is_some()
     }

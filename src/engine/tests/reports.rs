@@ -85,3 +85,18 @@ fn the_reason_for_a_recovery_is_not_the_fault_that_has_ended() {
     });
     assert_eq!(reason, Some("passes its health check"));
 }
+
+#[test]
+fn an_apiserver_that_is_off_or_hangs_excuses_a_load_balancer_only_for_a_while() {
+    for fault in [Server::Silent, Server::Hung] {
+        let mut node = Harness::new(&[1, 2]);
+        node.set(1, Server::Refusing);
+        node.run_for(secs(3));
+        node.set(1, fault);
+        node.set(LOAD_BALANCER, Server::Hung);
+        node.run_for(secs(15));
+        assert_eq!(node.explanation(LOAD_BALANCER).state, HealthState::Suspect);
+        node.run_for(secs(300));
+        assert_eq!(node.explanation(LOAD_BALANCER).state, HealthState::Down);
+    }
+}
