@@ -26,7 +26,8 @@ fn a_worker_with_one_seed_outlasts_the_seeds_apiserver() -> Result<()> {
             programs.join("simulations"),
         )?;
 
-        let script = format!("set -e; trap 'kill $(jobs -pr); wait; cat ./*.log >&2' EXIT{block}");
+        let script =
+            format!("set -e; trap 'kill -9 $(jobs -pr); wait; cat ./*.log >&2' EXIT{block}");
         let output = Command::new("bash")
             .args(["-c", &script])
             .current_dir(&clone)

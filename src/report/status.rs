@@ -8,7 +8,7 @@ use clap::Args;
 use crate::admin;
 use crate::engine::event::HealthState;
 use crate::engine::{Explanation, Source};
-use crate::protection::verdict::{CONFIRMATION_TIME, Level};
+use crate::protection::verdict::{CONFIRMATION_TIME, EXCLUSION, Level};
 use crate::report::admin::StatusOptions;
 use crate::report::output::{Failure, Span, Text, Tone, print, print_json, print_raw};
 use crate::report::table::{milliseconds, optional, state, table};
@@ -188,7 +188,9 @@ pub(crate) fn named(status: Option<&admin::Status>, addr: SocketAddr) -> String 
 
 /// What is printed instead of endpoints if none is known.
 fn no_endpoint(status: &admin::Status) -> &'static str {
-    if status.seeds.is_empty() {
+    if status.verdict.reason.starts_with(EXCLUSION) {
+        "No endpoint is known.\n"
+    } else if status.seeds.is_empty() {
         "No endpoint is known: give --seed, --load-balancer or --static-endpoint.\n"
     } else {
         "No endpoint is known, and no control-plane node answers.\n"
