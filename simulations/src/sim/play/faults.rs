@@ -55,7 +55,7 @@ pub(super) fn apply(cluster: &LiveCluster, plan: &Plan, id: usize, begins: bool)
         }
         Fault::AgentStopped { .. } if begins => cluster.command(&machines, Command::Stop),
         Fault::AgentKilled { .. } | Fault::AgentStopped { .. } => {
-            cluster.command(&machines, start_or_kill)
+            cluster.command(&machines, start_or_kill);
         }
         Fault::AgentRestart { .. } if begins => cluster.command(&machines, Command::HandOver),
         Fault::AgentRestart { .. } => {}
