@@ -21,6 +21,8 @@ const SHORT_FAULT: Ms = 3_000;
 /// Promise 3: the same for a connection without HTTP/2. The promise is 30 s, of which the first
 /// seconds can lie before `MEMORY`.
 const SHORT_FAULT_OF_SESSION: Ms = 25_000;
+/// Promise 5: an eviction may outlast its fault by this long.
+const NOTICE_TIME: Ms = 2_000;
 /// Promise 6: a connection is back on a near apiserver once the cluster has been stable for
 /// `rebalance-after` and this long.
 const RETURN_TIME: Ms = 900_000;
@@ -281,14 +283,16 @@ pub(super) fn keeps_bytes(record: &Record<'_>, connection: &Connection, verdict:
         )
     });
 
-    // A download must be complete only if the agent ran and the apiserver was healthy throughout.
+    // A download must be complete only if the agent ran and the apiserver was healthy throughout,
+    // and shortly before: an agent sees the end of a fault only at one of its next pings.
     let Some(answer) = connection.answer.filter(|answer| !answer.is_relayed) else {
         return;
     };
     let is_healthy = |state: &State| {
         has_agent(state, node) && Condition::of(state, node, answer.apiserver) == Condition::Healthy
     };
-    if client.kind != ClientKind::Download || history.throughout(opened, ended, is_healthy) {
+    let since = opened.saturating_sub(NOTICE_TIME);
+    if client.kind != ClientKind::Download || history.throughout(since, ended, is_healthy) {
         verdict.check(
             5,
             !matches!(connection.ended, Some((_, End::Corrupted))),
