@@ -96,6 +96,14 @@ fn a_shutdown_without_etcd_costs_leases_only_without_prismesh() {
 
 #[test]
 #[ignore = "computes for long: .ci/run long-tests"]
+fn after_a_crash_at_capacity_clients_do_not_circle() {
+    let printed = expect("run --cluster crash-at-capacity.yaml", 0, &[]);
+    let seconds = row(&printed, "seconds without a lease");
+    assert!(2 * seconds[0] < seconds[1], "{printed}");
+}
+
+#[test]
+#[ignore = "computes for long: .ci/run long-tests"]
 fn a_watch_outlasts_a_goaway_and_is_reset_if_the_power_fails() {
     let run = "run --cluster off-during-a-shutdown.yaml";
     let printed = expect(run, 0, &["kept      2."]);
