@@ -432,9 +432,14 @@ fn judge_redundancy(endpoints: &[Explanation]) -> Option<Finding> {
 /// Makes `allow-cidrs` the first finding if it has left the node without an apiserver, and returns
 /// whether it has.
 fn blame_allowlist(facts: &Facts<'_>, findings: &mut Vec<Finding>) -> bool {
-    let mut endpoints = facts.endpoints.iter();
-    if endpoints.any(|endpoint| endpoint.eligible && !is_load_balancer(&endpoint.sources)) {
-        return false;
+    for endpoint in facts.endpoints {
+        // The setting does not apply to the node's own apiserver, so that one counts only while it
+        // answers.
+        let is_own_and_down =
+            endpoint.sources.contains(&Source::Local) && endpoint.state == HealthState::Down;
+        if endpoint.eligible && !is_load_balancer(&endpoint.sources) && !is_own_and_down {
+            return false;
+        }
     }
     // The root service does not pass excluded addresses on, and reports them itself.
     let reported = findings
@@ -503,7 +508,7 @@ mod tests {
 
     use super::HealthState::{Down, NotReady, Ready};
     use super::Level::{Degraded, Protected, Unprotected};
-    use super::Source::{Gossip, LoadBalancer, Service};
+    use super::Source::{Gossip, LoadBalancer, Local, Service};
     use super::*;
 
     fn known(source: Source, state: HealthState) -> Explanation {
@@ -545,7 +550,11 @@ mod tests {
 
     #[test]
     fn allow_cidrs_is_the_cause_only_if_it_leaves_no_apiserver() {
-        for (source, reason) in [(LoadBalancer, EXCLUSION), (Service, "can use no apiserver")] {
+        for (source, reason) in [
+            (LoadBalancer, EXCLUSION),
+            (Local, EXCLUSION),
+            (Service, "can use no apiserver"),
+        ] {
             let facts = Facts {
                 findings: vec![Finding::degraded(EXCLUSION, "correct it")],
                 endpoints: &[known(source, Down)],
@@ -662,7 +671,7 @@ mod tests {
     fn udp_is_not_blamed_while_the_apiservers_are_down_too() {
         for (state, names_udp) in [(Down, false), (Ready, true)] {
             let text = judge(Facts {
-                endpoints: &[known(Source::Local, Ready), known(Service, state)],
+                endpoints: &[known(Local, Ready), known(Service, state)],
                 without_gossip: Some(Finding::warning("no answer", "check UDP")),
                 ..Facts::default()
             })
@@ -686,7 +695,7 @@ mod tests {
             ),
         ] {
             let verdict = judge(Facts {
-                endpoints: &[known(Source::Local, Ready)],
+                endpoints: &[known(Local, Ready)],
                 paths: paths("+", "+"),
                 check: made(
                     0,
