@@ -14,10 +14,14 @@ use crate::world::real::runtime;
 pub(crate) fn check(options: ConfigOptions) -> Result<(), Failure> {
     let sources = options.sources();
     let settings = runtime()?.block_on(read(&sources))?;
-    if settings.cluster.is_none() && sources.file.as_deref() == Some(OPERATOR_FILE.as_ref()) {
+    if let Some(file) = &sources.file
+        && settings.cluster.is_none()
+    {
         let problem = "it is incomplete without what `prismesh enable` finds out";
-        let fix = "check it as root with `prismesh enable --dry-run`, or set `cluster` to configure the agent by hand";
-        return Err(ConfigError::new(OPERATOR_FILE, problem, fix).into());
+        let fix = format!(
+            "as root, `prismesh enable --dry-run` checks {OPERATOR_FILE}. To configure the agent by hand, set `cluster`"
+        );
+        return Err(ConfigError::new(file.display(), problem, fix).into());
     }
     for warning in sources.parse(&settings)?.warnings() {
         print_error(&format!("warning: {warning}"));

@@ -63,9 +63,11 @@ fn on_a_new_node_the_commands_suggest_enable() -> Result<()> {
             let (succeeded, text) = run_prismesh(&[command])?;
             ensure!(!succeeded && text.contains("`prismesh enable`"), "{text}");
         }
-        write("/etc/prismesh/config.yaml", "allow-cidrs: [10.0.0.0/24]")?;
-        let (succeeded, text) = run_prismesh(&["config", "check"])?;
-        ensure!(!succeeded && text.contains("--dry-run"), "{text}");
+        for file in ["/etc/prismesh/new.yaml", "/etc/prismesh/config.yaml"] {
+            write(file, "allow-cidrs: [10.0.0.0/24]")?;
+            let (succeeded, text) = run_prismesh(&["config", "check", "--config", file])?;
+            ensure!(!succeeded && text.contains("--dry-run"), "{text}");
+        }
         write("/etc/prismesh/config.yaml", "cluster: a")?;
         let (succeeded, text) = run_prismesh(&["status"])?;
         ensure!(
