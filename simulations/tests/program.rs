@@ -72,20 +72,13 @@ fn each_promise_is_broken_by_its_mutator() {
 
 #[test]
 #[ignore = "computes for long: .ci/run long-tests"]
-fn hangs_that_pings_miss_cost_leases_only_without_prismesh() {
-    for scenario in ["requests-hang", "firewall-drops-flows"] {
-        let printed = expect(&format!("run --cluster {scenario}.yaml"), 0, &[]);
-        assert!(
-            matches!(row(&printed, "lost leases")[..], [0, (1..)]),
-            "{printed}"
-        );
-    }
-}
-
-#[test]
-#[ignore = "computes for long: .ci/run long-tests"]
-fn a_shutdown_without_etcd_costs_leases_only_without_prismesh() {
-    for scenario in ["shutdown-without-etcd", "control-plane-reboots"] {
+fn subtle_hangs_and_shutdowns_cost_leases_only_without_prismesh() {
+    for scenario in [
+        "requests-hang",
+        "firewall-drops-flows",
+        "shutdown-without-etcd",
+        "control-plane-reboots",
+    ] {
         let printed = expect(&format!("run --cluster {scenario}.yaml"), 0, &[]);
         assert!(
             matches!(row(&printed, "lost leases")[..], [0, (1..)]),
@@ -111,6 +104,15 @@ fn a_watch_outlasts_a_goaway_and_is_reset_if_the_power_fails() {
         matches!(row(&printed, "cut watches")[..], [(1..), (1..)]),
         "{printed}"
     );
+}
+
+#[test]
+#[ignore = "computes for long: .ci/run long-tests"]
+fn a_watch_is_stale_while_its_draining_apiserver_lacks_etcd() {
+    let printed = expect("run --cluster etcd-stops-in-a-drain.yaml", 0, &[]);
+    assert_eq!(row(&printed, "lost leases"), [0, 0], "{printed}");
+    let whole_seconds = row(&printed.replace('.', " ."), "longest silence of a watch");
+    assert!(matches!(whole_seconds[..], [(25..), (25..)]), "{printed}");
 }
 
 /// Runs two zones, 20 ms apart, for 17 minutes. The first has two apiservers and both workers.
