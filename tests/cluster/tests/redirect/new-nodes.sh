@@ -33,7 +33,7 @@ late-join() {
     on worker-5 test ! -e /usr/bin/prismesh
 
     step "cloud-init joins a worker, and enables prismesh"
-    recipe cloud-init packages/*_amd64.deb | sed "s|kubeadm join .*|$join|" >user-data
+    recipe cloud-init packages/*_amd64.deb | sed "s|kubeadm join .*HASH|$join|" >user-data
     run_cloud_init worker-4
     follows_recipe worker-4
 
