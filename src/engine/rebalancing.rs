@@ -7,7 +7,7 @@
 //! | upstream | rebalancing begins | a busy connection |
 //! |---|---|---|
 //! | a *detour*: the load balancer, a ready last resort, or an excluded address | after [`DETOUR_DELAY`] | is reset after [`TIMEOUT`] |
-//! | a last resort that has not been ready for five minutes | after the [`STABILIZATION_WINDOW`] | stays |
+//! | a last resort that has been unready for five minutes | after the [`STABILIZATION_WINDOW`] | stays |
 //! | any other apiserver | after the [`STABILIZATION_WINDOW`], for connections that are older than the setting `rebalance-after` | stays |
 //!
 //! The proxy cannot see requests inside TLS, so it cannot tell a controller from a script. The age
