@@ -63,9 +63,13 @@ fn on_a_new_node_the_commands_suggest_enable() -> Result<()> {
             let (succeeded, text) = run_prismesh(&[command])?;
             ensure!(!succeeded && text.contains("`prismesh enable`"), "{text}");
         }
-        for file in ["/etc/prismesh/new.yaml", "/etc/prismesh/config.yaml"] {
+        let other = "/etc/prismesh/new.yaml";
+        for (file, arguments) in [
+            (other, &["config", "check", "--config", other][..]),
+            ("/etc/prismesh/config.yaml", &["config", "check"]),
+        ] {
             write(file, "allow-cidrs: [10.0.0.0/24]")?;
-            let (succeeded, text) = run_prismesh(&["config", "check", "--config", file])?;
+            let (succeeded, text) = run_prismesh(arguments)?;
             ensure!(!succeeded && text.contains("--dry-run"), "{text}");
         }
         write("/etc/prismesh/config.yaml", "cluster: a")?;
