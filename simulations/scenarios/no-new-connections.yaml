@@ -4,6 +4,7 @@ cluster:
   balancer: 0
   leaders: 12
   execs: 3
+  quiet: 6
 steps:
   - {at: 10s, lasts: 2m, apiserver: {of: cp-*, mode: queue-full}}
 lasts: 140s

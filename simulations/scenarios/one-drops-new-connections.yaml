@@ -5,6 +5,7 @@ cluster:
   leaders: 12
   pods: 3
   execs: 3
+  quiet: 12
 steps:
   - {at: 10s, lasts: 2m, apiserver: {of: cp-1, mode: queue-full}}
 lasts: 140s

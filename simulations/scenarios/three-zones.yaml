@@ -28,8 +28,9 @@ cluster:
   # Controllers that hold a lease: on the nodes, and in pods.
   leaders: 9
   pods: 3
-  # Streams of `kubectl exec`, and clients that read large answers slowly.
+  # Streams of `kubectl exec`, watches without events, and clients that read large answers slowly.
   execs: 2
+  quiet: 0
   downloads: 1
   # How often a client of each node opens a new connection.
   request-every: 1s

@@ -31,7 +31,7 @@ pub(crate) struct Figures {
     pub(crate) most_cuts_in_a_second: usize,
     /// For each apiserver, the watches that are open at the end of the run.
     pub(crate) open_watches: Vec<usize>,
-    /// The longest time without an event on a watch.
+    /// The longest time without an event on a watch that is not quiet.
     pub(crate) longest_silence: Ms,
     pub(crate) request_latency: Histogram,
     pub(crate) renewal_latency: Histogram,
@@ -88,7 +88,7 @@ impl Figures {
             .log
             .clients
             .iter()
-            .filter(|client| client.kind.has_watch());
+            .filter(|client| client.kind.has_watch() && client.kind != ClientKind::Quiet);
         let silences = watchers.flat_map(|client| record.gaps(client, &client.events));
         let open_on = |apiserver: &MachineId| {
             let open = record.watches().filter(|watch| watch.ended.is_none());

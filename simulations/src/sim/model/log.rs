@@ -63,6 +63,8 @@ pub(crate) enum ClientKind {
     Pod,
     /// Keeps a stream without HTTP/2, as `kubectl exec` does.
     Exec,
+    /// Keeps a watch without events, and sends nothing but pings, as `kubectl get --watch` can.
+    Quiet,
     /// Pauses before it reads a large answer, after which the apiserver ends the connection.
     Download,
 }

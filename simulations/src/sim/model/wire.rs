@@ -161,6 +161,8 @@ pub(crate) enum Verb {
     Get,
     Lease,
     Watch,
+    /// A watch of an object that never changes.
+    QuietWatch,
     /// The apiserver sends a large answer, and closes the connection.
     AnswerAndClose,
     /// The apiserver sends a large answer, and resets the connection.
@@ -173,11 +175,12 @@ pub(crate) enum Verb {
     NoMore,
 }
 
-const VERBS: [(u8, Verb); 10] = [
+const VERBS: [(u8, Verb); 11] = [
     (b'R', Verb::Readyz),
     (b'G', Verb::Get),
     (b'L', Verb::Lease),
     (b'W', Verb::Watch),
+    (b'Q', Verb::QuietWatch),
     (b'C', Verb::AnswerAndClose),
     (b'X', Verb::AnswerAndReset),
     (b'P', Verb::Ping),

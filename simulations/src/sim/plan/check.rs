@@ -109,6 +109,7 @@ fn check_cluster(cluster: &Cluster) -> Result<()> {
     for (key, count, most) in [
         ("leaders", cluster.leaders, MAX_NODES),
         ("execs", cluster.execs, MAX_NODES),
+        ("quiet", cluster.quiet, MAX_NODES),
         ("downloads", cluster.downloads, MAX_NODES),
         ("pods", cluster.pods, nodes - control_planes),
     ] {

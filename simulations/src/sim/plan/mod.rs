@@ -50,6 +50,8 @@ pub(crate) struct Cluster {
     pub(crate) pods: usize,
     /// Streams without HTTP/2, as of `kubectl exec`, spread over the nodes.
     pub(crate) execs: usize,
+    /// Watches without events, each on a connection of its own, spread over the nodes.
+    pub(crate) quiet: usize,
     /// Clients that pause before they read a large answer, spread over the nodes.
     pub(crate) downloads: usize,
     /// How often a client of each node sends a request on a new connection; 0: never.
@@ -72,6 +74,7 @@ impl Default for Cluster {
             leaders: 0,
             pods: 0,
             execs: 0,
+            quiet: 0,
             downloads: 0,
             request_every: 1_000,
             config: String::new(),

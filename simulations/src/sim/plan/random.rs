@@ -37,6 +37,7 @@ pub(crate) fn plan(number: u64) -> Plan {
         leaders: 12,
         pods: if rng.random_bool(0.3) { 3 } else { 0 },
         execs: 3,
+        quiet: 6,
         downloads: 1,
         // Client connections help an agent to detect faults, so also test with rare requests.
         request_every: if rng.random() && !is_long {

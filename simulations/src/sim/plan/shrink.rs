@@ -25,6 +25,7 @@ pub(crate) fn candidates(plan: &Plan) -> Vec<Plan> {
     }
     add(&|plan| plan.cluster.pods = 0);
     add(&|plan| plan.cluster.execs = 0);
+    add(&|plan| plan.cluster.quiet = 0);
     add(&|plan| plan.cluster.downloads = 0);
     add(&|plan| plan.cluster.request_every = 0);
     add(&|plan| plan.cluster.leaders /= 2);

@@ -203,6 +203,7 @@ fn clients(cluster: &Cluster, nodes: &[Node]) -> Vec<Vec<ClientKind>> {
         (ClientKind::Fresh, fresh),
         (ClientKind::Leader, cluster.leaders),
         (ClientKind::Exec, cluster.execs),
+        (ClientKind::Quiet, cluster.quiet),
         (ClientKind::Download, cluster.downloads),
     ] {
         // Assign clients from the last node backwards, so that workers get them first.

@@ -234,6 +234,11 @@ impl Client {
             (10, 10)
         };
         let is_http2 = self.kind != ClientKind::Exec;
+        let has_lease = self.kind.lease_duration().is_some();
+        let verb = match self.kind {
+            ClientKind::Quiet => Verb::QuietWatch,
+            _ => Verb::Watch,
+        };
         let mut renewing = Some(renewing);
         let mut watching = None;
         let (mut renewal, mut renew_at) = (1, Instant::now());
@@ -245,7 +250,7 @@ impl Client {
                 guard = self.watching.lock(), if watching.is_none() => {
                     watching = Some(guard);
                     self.host.sim.core().log.connections[index].has_watch = true;
-                    session.send(Verb::Watch, 1).await?;
+                    session.send(verb, 1).await?;
                 }
                 frame = session.receive() => {
                     let frame = frame?;
@@ -254,7 +259,7 @@ impl Client {
                     let mut core = self.host.sim.core();
                     let now = core.now;
                     match (frame.verb, &mut renewing) {
-                        (Verb::NoMore, _) if is_http2 => renewing = None,
+                        (Verb::NoMore, _) if has_lease => renewing = None,
                         (Verb::Event, _) => core.log.clients[self.id].events.push(now),
                         // Match the stream ID, to ignore late answers to earlier renewals.
                         (Verb::Lease, Some(since)) if frame.stream == renewal => {
@@ -271,7 +276,7 @@ impl Client {
                     }
                 }
                 // After a timeout, the next renewal uses the same connection.
-                () = sleep_until(renew_at), if is_http2 && renewing.is_some() => {
+                () = sleep_until(renew_at), if has_lease && renewing.is_some() => {
                     renewal += 1;
                     if let Some(since) = &mut renewing {
                         since.get_or_insert(self.host.sim.now());

@@ -49,6 +49,7 @@ struct ServedConnection {
     /// The server has sent its handshake.
     has_spoken: bool,
     has_watch: bool,
+    has_events: bool,
     /// When the connection was accepted, or had its last request.
     used: Ms,
 }
@@ -75,6 +76,7 @@ impl Core {
             sender: None,
             has_spoken: false,
             has_watch: false,
+            has_events: false,
             used: self.now,
         };
         self.apiservers.served.insert(conn, served);
@@ -193,8 +195,9 @@ impl Core {
         if frame.verb != Verb::Ping {
             served.used = now;
         }
-        if frame.verb == Verb::Watch {
+        if matches!(frame.verb, Verb::Watch | Verb::QuietWatch) {
             served.has_watch = true;
+            served.has_events = frame.verb == Verb::Watch;
             self.load(addr).add_watcher(now);
         } else if frame.verb == Verb::Get {
             self.load(addr).add_work(now, REQUEST_WORK);
@@ -268,11 +271,11 @@ impl Core {
         }
     }
 
-    /// Sends an event on each watch, as in a busy cluster.
+    /// Sends an event on each watch that is not quiet, as in a busy cluster.
     pub(crate) fn send_watch_events(&mut self) {
         let has_event = |served: &ServedConnection| {
             let server = self.state.servers[&served.server];
-            served.has_watch && server.mode != Mode::Hung && !server.lacks_etcd()
+            served.has_events && server.mode != Mode::Hung && !server.lacks_etcd()
         };
         let all = self.apiservers.served.iter();
         let watches = all.filter(|(_, served)| has_event(served));
