@@ -2,14 +2,18 @@
 
 use std::fs;
 use std::path::PathBuf;
+use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use clap::Args;
+use tokio::time::{Instant, sleep};
 
 use super::command;
 use super::install::Installation;
 use super::units::{self, AGENT, ROOT_SERVICE};
+use crate::admin::Status;
 use crate::config::{OPERATOR_FILE, Settings};
+use crate::protection::verdict::CONFIRMATION_TIME;
 use crate::report::output::{Failure, Text, print, print_error};
 use crate::root::control_plane;
 use crate::root::node::client_file::ClientFile;
@@ -18,6 +22,8 @@ use crate::root::node::state::{self, File, agent_config, agent_status};
 use crate::root::service::hosts;
 use crate::support::text::list;
 use crate::world::real::runtime;
+
+const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Args)]
 pub(crate) struct Disable {
@@ -68,7 +74,9 @@ impl Disable {
 
         // The state directory marks the node as enabled. It is removed last, so that an interrupted
         // `disable` can be run again.
-        print("Stopping, which takes about 10 s. If this is interrupted, run it again.\n")?;
+        print(
+            "Stopping, which takes about 10 s, or 20 s on a control-plane node. If this is interrupted, run it again.\n",
+        )?;
         // Point control-plane components back at the local apiserver before the redirect ends.
         changed.extend(self.restore_control_plane()?);
         units::set_enabled(false)?;
@@ -112,29 +120,38 @@ impl Disable {
     }
 }
 
-/// Fails if the load balancer is down, because clients would then lose the API without the
-/// redirect.
+/// Fails unless the agent finds a redirected load balancer ready, because clients depend on it
+/// without the redirect. Waits for some seconds, so that one late ping does not fail the command.
 async fn check_load_balancer_works() -> Result<()> {
-    let Ok(status) = agent_status().await else {
-        return Ok(());
-    };
-    let mut down = Vec::new();
+    let deadline = Instant::now() + CONFIRMATION_TIME;
+    while let Ok(status) = agent_status().await
+        && let Some(problem) = load_balancer_problem(&status)
+    {
+        ensure!(
+            Instant::now() < deadline,
+            "the load balancer {problem}, so this node could lose the API. Repair it first, or give --force"
+        );
+        sleep(RECHECK_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// Describes each redirected address; [`None`] if one of them serves, or if there is none.
+fn load_balancer_problem(status: &Status) -> Option<String> {
+    let mut problems = Vec::new();
     for redirect in status.active_redirects() {
+        let address = redirect.address;
         let mut upstreams = status.upstreams.iter();
-        match upstreams.find(|upstream| upstream.endpoint.addr() == redirect.address) {
-            Some(upstream) if !upstream.can_serve() => down.push(redirect.address),
-            // One working address of the load balancer is enough. An address whose health is
-            // unknown counts as working.
-            _ => return Ok(()),
+        match upstreams.find(|upstream| upstream.endpoint.addr() == address) {
+            Some(upstream) if upstream.is_usable() => return None,
+            Some(upstream) => {
+                let state = upstream.state.as_str();
+                problems.push(format!("{address} is {state} ({})", upstream.reason));
+            }
+            None => problems.push(format!("{address} is not among the agent's endpoints")),
         }
     }
-    if down.is_empty() {
-        return Ok(());
-    }
-    bail!(
-        "the load balancer {} is down, and this node would lose the API. Repair it first, or give --force",
-        list(&down)
-    )
+    (!problems.is_empty()).then(|| list(&problems))
 }
 
 /// Fails if `client` would lose the API without the agent: its kubeconfig names the agent's

@@ -19,6 +19,7 @@ mod host;
 mod local_users;
 mod node;
 mod passthrough;
+mod removal;
 mod resets;
 
 #[test]
