@@ -193,8 +193,12 @@ impl Stats {
             .entry(reason)
             .and_modify(|total| *total += 1)
             .or_insert(1);
-        // Every normal shutdown resets the remaining clients, so that needs no warning.
-        if reason != RejectReason::Shutdown {
+        // Every normal shutdown resets the remaining clients. An unreachable destination fails its
+        // clients without the agent too, such as the root service when it tests the load balancer.
+        if !matches!(
+            reason,
+            RejectReason::Shutdown | RejectReason::PassthroughUnreachable
+        ) {
             tracing::warn!(reason = reason.as_str(), total, "rejected a client");
         }
     }

@@ -113,6 +113,11 @@ fn a_client_of_one_apiservers_address_reaches_no_other_apiserver() -> Result<()>
                 > 0.0
         );
         pass_on(&agent, ECHO_V4, &unnamed).await?;
+        ensure!(
+            !agent.log().contains("rejected a client"),
+            "{}",
+            agent.log()
+        );
         // Unlike the two addresses above, this one is not configured as an apiserver's own. So the
         // agent may send its clients to any apiserver, even without a server name.
         wait_for_apiserver(ECHO_V6, "fd00:96::1").await?;
