@@ -22,7 +22,7 @@ use crate::engine::selection::is_load_balancer;
 /// How often the root service tests the redirect by connecting as a client. Each check may cost a
 /// DNS query. After three missed checks, the node no longer counts as protected.
 pub(crate) const PATH_CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// How long `prismesh status` and `doctor` wait for a bad verdict to clear before they report it,
+/// How long `prismesh status`, `doctor` and `disable` wait for a problem to clear before they report it,
 /// so that a brief stall does not fail the command.
 pub(crate) const CONFIRMATION_TIME: Duration = Duration::from_secs(5);
 /// The beginning of each reason that names addresses outside `allow-cidrs`.
@@ -437,7 +437,11 @@ fn blame_allowlist(facts: &Facts<'_>, findings: &mut Vec<Finding>) -> bool {
         // answers.
         let is_own_and_down =
             endpoint.sources.contains(&Source::Local) && endpoint.state == HealthState::Down;
-        if endpoint.eligible && !is_load_balancer(&endpoint.sources) && !is_own_and_down {
+        // An apiserver that has not answered since the agent's start is not eligible either, but
+        // the setting is not the cause of that.
+        let is_left_out = !endpoint.eligible
+            && matches!(endpoint.state, HealthState::Ready | HealthState::NotReady);
+        if !is_left_out && !is_load_balancer(&endpoint.sources) && !is_own_and_down {
             return false;
         }
     }
@@ -558,6 +562,26 @@ mod tests {
             let facts = Facts {
                 findings: vec![Finding::degraded(EXCLUSION, "correct it")],
                 endpoints: &[known(source, Down)],
+                ..Facts::default()
+            };
+            expect(facts, Unprotected, reason);
+        }
+    }
+
+    #[test]
+    fn an_outage_since_the_agents_start_is_named_before_allow_cidrs() {
+        for (state, reason) in [
+            (Down, "can use no apiserver"),
+            (HealthState::Unverified, "can use no apiserver"),
+            // An excluded apiserver stays known while it has connections.
+            (Ready, EXCLUSION),
+        ] {
+            let facts = Facts {
+                findings: vec![Finding::degraded(EXCLUSION, "correct it")],
+                endpoints: &[Explanation {
+                    eligible: false,
+                    ..known(Service, state)
+                }],
                 ..Facts::default()
             };
             expect(facts, Unprotected, reason);
