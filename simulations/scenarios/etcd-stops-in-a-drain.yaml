@@ -1,5 +1,5 @@
 # An apiserver has closed its port and still serves its watches, when its member of etcd stops.
-# No agent can notice that, so those watches are stale for a while: a limit of promise 2.
+# No agent can ask that apiserver, so only the silence of those watches shows the fault.
 cluster:
   nodes: [{control-plane: true, count: 3}, {count: 3}]
   balancer: 0

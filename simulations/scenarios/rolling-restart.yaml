@@ -5,6 +5,7 @@ cluster:
   leaders: 12
   pods: 3
   execs: 6
+  quiet: 6
 steps:
   - {at: 10s, lasts: 20s, shutdown: {of: cp-1, delay: 5s}}
   - {at: 35s, lasts: 15s, shutdown: {of: cp-2}}

@@ -78,6 +78,7 @@ fn subtle_hangs_and_shutdowns_cost_leases_only_without_prismesh() {
         "firewall-drops-flows",
         "shutdown-without-etcd",
         "control-plane-reboots",
+        "pause-at-an-eviction",
     ] {
         let printed = expect(&format!("run --cluster {scenario}.yaml"), 0, &[]);
         assert!(
@@ -108,11 +109,17 @@ fn a_watch_outlasts_a_goaway_and_is_reset_if_the_power_fails() {
 
 #[test]
 #[ignore = "computes for long: .ci/run long-tests"]
-fn a_watch_is_stale_while_its_draining_apiserver_lacks_etcd() {
-    let printed = expect("run --cluster etcd-stops-in-a-drain.yaml", 0, &[]);
-    assert_eq!(row(&printed, "lost leases"), [0, 0], "{printed}");
-    let whole_seconds = row(&printed.replace('.', " ."), "longest silence of a watch");
-    assert!(matches!(whole_seconds[..], [(25..), (25..)]), "{printed}");
+fn a_watch_leaves_a_draining_apiserver_that_lacks_etcd() {
+    for scenario in ["etcd-stops-in-a-drain", "port-closes-before-etcd"] {
+        let printed = expect(
+            &format!("run --cluster {scenario}.yaml"),
+            0,
+            &["kept      2."],
+        );
+        assert_eq!(row(&printed, "lost leases"), [0, 0], "{printed}");
+        let whole_seconds = row(&printed.replace('.', " ."), "longest silence of a watch");
+        assert!(matches!(whole_seconds[..], [(..=15), (25..)]), "{printed}");
+    }
 }
 
 /// Runs two zones, 20 ms apart, for 17 minutes. The first has two apiservers and both workers.

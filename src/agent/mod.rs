@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use tokio::sync::{Notify, mpsc, watch};
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{error, info};
@@ -54,9 +55,10 @@ use driver::{Command, Driver, DriverQueues};
 /// Capacity of each channel to the policy engine's task. If the proxy's channel is full, the proxy
 /// drops its events instead of waiting.
 const QUEUE_CAPACITY: usize = 1024;
-/// How long a control-plane node's agent goes on after the request to stop. It needs about 6 s to
-/// report lost etcd. The rest is for an etcd that is signalled later, or is slow to stop.
+/// How long a control-plane node's agent at most goes on after the request to stop. It needs about
+/// 6 s to report lost etcd. The rest is for an etcd that is signalled later, or is slow to stop.
 const LINGER_TIME: Duration = Duration::from_secs(10);
+const LINGER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A running agent.
 ///
@@ -259,14 +261,23 @@ impl Agent {
     ///
     /// When a machine shuts down, its apiserver, its etcd and this agent are signalled together.
     /// The apiserver then keeps its clients without serving them, and only this agent can tell the
-    /// other nodes in time.
+    /// other nodes in time. Once the apiserver refuses dials, the agent can learn nothing more.
     pub async fn linger(&self) {
-        if role(&self.config()) == Role::ControlPlane {
-            info!(
-                "stopping in {LINGER_TIME:?}, in case this node's apiserver is stopping too. A second signal stops at once"
-            );
-            tokio::time::sleep(LINGER_TIME).await;
+        if role(&self.config()) != Role::ControlPlane {
+            return;
         }
+        info!(
+            "stopping when this node's apiserver has closed its port, or in {LINGER_TIME:?}. A second signal stops at once"
+        );
+        let port_closes = async {
+            loop {
+                match self.shared.engine_status().await {
+                    Ok(engine) if engine.is_own_port_closed => return,
+                    _ => sleep(LINGER_CHECK_INTERVAL).await,
+                }
+            }
+        };
+        let _ = timeout(LINGER_TIME, port_closes).await;
     }
 
     /// Stops in an orderly way: tells the other nodes, serves until the drain ends, then closes.

@@ -14,6 +14,7 @@
 //! | degraded | was late in 5 of the last 10 s, including the last, without packet loss, and it is this node's turn | 4 of the last 5 s | HTTP/2 |
 //! | degraded | has given no answer to `/readyz` for 7.5 s | 29 of the last 30 s, and was ready meanwhile | HTTP/2 |
 //! | cut off | has not acknowledged a ping for 7 s | (none needed) | HTTP/2 that are silent too |
+//! | closed port | has refused its dials for 12 to 70 s | 4 of the last 5 s | HTTP/2 that are silent |
 //!
 //! The 4.5 s are the 2 s that the etcd check takes to fail, plus `ETCD_SKEW`. An eviction repeats
 //! every second while the fault lasts. New connections avoid the endpoint even earlier.
@@ -22,6 +23,10 @@
 //! or returns suggests overload, and all its clients would overload the next apiserver too. So the
 //! nodes then take turns, one in twenty each second, until the apiserver is on time again. That also
 //! applies if its `/readyz` fails, but not if it is dead.
+//!
+//! A stopping apiserver closes its port, and keeps its watches for up to a minute. If it loses etcd
+//! or hangs meanwhile, no ping or probe can show that. So its silent connections are evicted, even
+//! though most of them are merely idle.
 //!
 //! HTTP/2 clients reconnect and resume their watches. Others, such as `kubectl exec`, lose their
 //! work, so they are evicted only from an endpoint that stays dead for longer than a snapshot of
@@ -64,6 +69,12 @@ const CUT_OFF_INTERVALS: u32 = 7;
 const LOST_FLOW_INTERVALS: u32 = 2;
 /// Connections without HTTP/2 are evicted after this many intervals without a timely answer.
 const SESSION_INTERVALS: u32 = 30;
+/// An apiserver's silent connections are evicted once its port has been closed for this many
+/// seconds. Until then, a write may be waiting for a webhook, whose default timeout is 10 s.
+const CLOSED_PORT_INTERVALS: u32 = 12;
+/// A stopping apiserver ends its last connections a minute after it has closed its port. If a port
+/// refuses for longer than this, any connections that remain are behind a firewall, and work.
+pub(super) const MAX_CLOSED_PORT_INTERVALS: u32 = 70;
 /// A load balancer is assumed to stop using an unreachable apiserver within this many seconds.
 /// Until then, unanswered pings through the load balancer may be blamed on that apiserver instead
 /// of on the load balancer.
@@ -120,6 +131,10 @@ pub struct History {
     /// connection. They make no interval late, because established connections may still work.
     #[serde(default)]
     pub(super) unanswered_dials: u32,
+    /// In how many intervals without a ping connection the endpoint has refused a dial, since it
+    /// last accepted one.
+    #[serde(default)]
+    pub(super) refused_dials: u32,
     /// The newest outcome; [`None`] if that interval was inconclusive.
     newest: Option<Interval>,
 }
@@ -246,16 +261,19 @@ pub enum ResetReason {
     WithoutEtcd,
     Degraded,
     CutOff,
+    /// The connection may be merely idle, so this is routine in a restart of an apiserver.
+    ClosedPort,
     /// The connection works, but is reset so that its client reconnects to a preferred upstream.
     Rebalanced,
 }
 
 impl ResetReason {
-    pub const ALL: [ResetReason; 5] = [
+    pub const ALL: [ResetReason; 6] = [
         ResetReason::Dead,
         ResetReason::WithoutEtcd,
         ResetReason::Degraded,
         ResetReason::CutOff,
+        ResetReason::ClosedPort,
         ResetReason::Rebalanced,
     ];
 
@@ -266,6 +284,7 @@ impl ResetReason {
             ResetReason::WithoutEtcd => "without_etcd",
             ResetReason::Degraded => "degraded",
             ResetReason::CutOff => "cut_off",
+            ResetReason::ClosedPort => "closed_port",
             ResetReason::Rebalanced => "rebalanced",
         }
     }
@@ -317,11 +336,11 @@ pub(super) fn eviction(endpoint: &Evidence, others: &[&Evidence]) -> Option<Evic
     // ACKs.
     let may_be_backend =
         |other: &&Evidence| !other.is_load_balancer && other.history.may_silence_load_balancer();
-    let is_excused =
+    let may_ping_silent_backend =
         endpoint.is_load_balancer && !history.is_unreachable() && others.iter().any(may_be_backend);
     let ignores_pings = history.unanswered >= FAULT_INTERVALS
         && history.late_of_last(FAULT_INTERVALS) == FAULT_INTERVALS
-        && !is_excused;
+        && !may_ping_silent_backend;
     let is_dead = (ignores_pings || history.unanswered_dials >= FAULT_INTERVALS)
         && references(FAULT_INTERVALS).next().is_some();
     let stays_dead = if ignores_pings {
@@ -366,6 +385,11 @@ pub(super) fn eviction(endpoint: &Evidence, others: &[&Evidence]) -> Option<Evic
     let is_cut_off =
         history.unreachable >= CUT_OFF_INTERVALS || lost_flows.contains(&endpoint.unacknowledged);
 
+    // A load balancer that closes its port can serve its connections for as long as it likes.
+    let is_draining = !endpoint.is_load_balancer
+        && (CLOSED_PORT_INTERVALS..MAX_CLOSED_PORT_INTERVALS).contains(&history.refused_dials)
+        && references(FAULT_INTERVALS).next().is_some();
+
     let reason = if is_dead {
         ResetReason::Dead
     } else if is_without_etcd {
@@ -374,6 +398,8 @@ pub(super) fn eviction(endpoint: &Evidence, others: &[&Evidence]) -> Option<Evic
         ResetReason::Degraded
     } else if is_cut_off {
         ResetReason::CutOff
+    } else if is_draining {
+        ResetReason::ClosedPort
     } else {
         return None;
     };

@@ -77,10 +77,6 @@ impl Explanation {
 }
 
 impl Explanation {
-    pub(crate) fn can_serve(&self) -> bool {
-        self.eligible && self.state != HealthState::Down
-    }
-
     /// Whether the endpoint is ready, as far as this node is allowed to know.
     pub(crate) fn is_usable(&self) -> bool {
         self.state == HealthState::Ready
@@ -209,6 +205,7 @@ impl Display for ResetReason {
             Self::WithoutEtcd => "the apiserver's check of etcd fails, and another's passes",
             Self::Degraded => "pings are often late or /readyz gives no answer, and another apiserver answers in time",
             Self::CutOff => "the endpoint has not acknowledged a ping for 7 s",
+            Self::ClosedPort => "the apiserver has refused dials for 12 s, and another answers in time",
             Self::Rebalanced => "the client can reconnect to a preferred apiserver",
         })
     }

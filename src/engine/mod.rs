@@ -171,6 +171,12 @@ impl Engine {
         monitors.into_iter().map(explain).collect()
     }
 
+    /// Whether this node's own apiserver refuses dials.
+    pub(crate) fn is_own_port_closed(&self) -> bool {
+        let mut all = self.monitors.values();
+        all.any(|monitor| monitor.entry.is_local() && monitor.pinger.is_port_closed())
+    }
+
     /// The addresses that were rejected as endpoints, each with its source and the reason.
     pub(crate) fn left_out(&self) -> &BTreeMap<Endpoint, (Source, LeftOut)> {
         &self.left_out
@@ -490,7 +496,7 @@ impl Engine {
         {
             eligible.retain(|monitor| !monitor.entry.is_last_resort);
         }
-        eligible.retain(|monitor| monitor.is_trusted());
+        eligible.retain(|monitor| monitor.is_trusted() && !monitor.is_withheld(self.now));
         if self.settings.discovers
             && self.now < Moment::START + LOAD_BALANCER_START_DELAY
             && !self.context().has_ready_apiserver
@@ -543,6 +549,9 @@ impl Engine {
             let Some(eviction) = eviction else {
                 continue;
             };
+            if eviction.reason == ResetReason::WithoutEtcd {
+                monitor.evicted_without_etcd = Some(now);
+            }
             let (endpoint, evicts) = (monitor.endpoint, self.inputs.configuration.evicts);
             if before.is_none() {
                 self.effects.push(Effect::Notice(Notice::EvictionBegan {
@@ -609,7 +618,7 @@ impl Engine {
         let configuration = &self.inputs.configuration;
         let mut orders = PodOrders::default();
         if configuration.steers_pods {
-            orders = pods::orders(&self.monitors, configuration.evicts);
+            orders = pods::orders(self.now, &self.monitors, configuration.evicts);
         }
         if orders != self.pod_orders {
             self.pod_orders = orders.clone();

@@ -46,6 +46,9 @@ const MIN_RETRY_DELAY: Duration = Duration::from_millis(500);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(8);
 /// The longest backoff while no endpoint answers. Clients are waiting for the first that returns.
 const OUTAGE_RETRY_DELAY: Duration = Duration::from_millis(500);
+/// After an eviction for lost etcd, the apiserver gets no new connections for this long, unless it
+/// recovers. It is idle, so it would answer its former clients first if the better one paused.
+const WITHHOLDING_TIME: Duration = Duration::from_secs(5);
 
 /// Facts about all endpoints together, which a `Monitor` needs because it tracks only one.
 #[derive(Clone, Copy)]
@@ -79,6 +82,8 @@ pub(super) struct Monitor {
     pub(super) failure: Option<FailureStreak>,
     /// Set while the failure detector wants this endpoint's connections reset.
     pub(super) eviction: Option<Eviction>,
+    /// When the detector last wanted that because the apiserver had lost etcd.
+    pub(super) evicted_without_etcd: Option<Moment>,
     /// The endpoint is a load balancer whose silence may be that of an apiserver behind it.
     pub(super) is_excused: bool,
     pub(super) tracker: StateTracker,
@@ -123,6 +128,7 @@ impl Monitor {
             certificate: None,
             failure: None,
             eviction: None,
+            evicted_without_etcd: None,
             is_excused: false,
             tracker: StateTracker::new(now),
             score: None,
@@ -142,7 +148,7 @@ impl Monitor {
         }
     }
 
-    fn state_while_answering(&self) -> HealthState {
+    pub(super) fn state_while_answering(&self) -> HealthState {
         if !self.is_verified() || self.readiness.state().is_none() {
             HealthState::Unverified
         } else if !self.is_ready() || self.is_expired() {
@@ -211,6 +217,13 @@ impl Monitor {
     /// configured is trusted even before its certificate is verified.
     pub(super) fn is_trusted(&self) -> bool {
         self.is_verified() || self.entry.is_configured() && !self.is_rejected()
+    }
+
+    /// Whether the apiserver has just been evicted for lost etcd, so that clients had better wait
+    /// for another one.
+    pub(super) fn is_withheld(&self, now: Moment) -> bool {
+        let is_recent = |at| now < at + WITHHOLDING_TIME;
+        !self.is_ready() && self.evicted_without_etcd.is_some_and(is_recent)
     }
 
     /// Whether this endpoint needs attention within the current second: a ping awaits its answer,
@@ -444,6 +457,7 @@ impl Monitor {
 
     pub(super) fn handle_probe_result(&mut self, now: Moment, probe: ProbeResult) {
         self.probes.finish_probe();
+        self.pinger.handle_probe(&probe.outcome);
         let (code, certificate) = match probe.outcome.clone() {
             ProbeOutcome::Status { code, expired } if expired => (code, Certificate::Expired),
             ProbeOutcome::Status { code, .. } => (code, Certificate::Valid),

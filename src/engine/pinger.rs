@@ -12,7 +12,8 @@
 //!   detects the end of a network outage sooner than TCP's retransmissions, which back off.
 //! - A stopping apiserver ends the ping connection and closes its port, but serves its old watches
 //!   for up to a minute. So while dials fail, a test connection every second stands in for the ping.
-//!   A refusal counts as its answer, because it shows that the machine is still there.
+//!   A refusal counts as its answer, because it shows that the machine is still there. Refusals are
+//!   counted too, because those watches may get no events.
 //! - One ping a second measures packet loss too slowly. After a retransmitted ping was answered, all
 //!   apiservers get four pings in each of the next five intervals.
 //!
@@ -22,7 +23,7 @@
 
 use std::time::Duration;
 
-use super::detector::{History, Interval};
+use super::detector::{History, Interval, MAX_CLOSED_PORT_INTERVALS};
 use super::event::{PingOrder, ProbeOutcome};
 use super::policy::PING_INTERVAL;
 use super::time::{Moment, Tick};
@@ -172,7 +173,7 @@ struct Connection {
     replace_at: Moment,
 }
 
-/// What has become of the last dial, for a ping connection or a test connection.
+/// What has become of the last dial, for a ping connection, a test connection or a probe.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Dial {
     #[default]
@@ -256,6 +257,11 @@ impl Pinger {
         self.last_dial == Dial::Accepted && !self.history.is_unreachable()
     }
 
+    /// Whether the ping connection has ended, and the endpoint has refused dials since.
+    pub(super) fn is_port_closed(&self) -> bool {
+        !self.is_connected() && self.history.refused_dials > 0
+    }
+
     /// Whether a ping is overdue although the endpoint's kernel has acknowledged it.
     pub(super) fn is_waiting_for_process(&self) -> bool {
         self.outstanding
@@ -313,6 +319,8 @@ impl Pinger {
         {
             if self.last_dial == Dial::Unanswered {
                 self.history.unanswered_dials = self.history.unanswered_dials.saturating_add(1);
+            } else {
+                self.history.refused_dials = self.history.refused_dials.saturating_add(1);
             }
             self.last_dial = Dial::Unanswered;
             orders.push(PingOrder::Dial);
@@ -429,12 +437,7 @@ impl Pinger {
                 self.record_answered_dial(Dial::Refused);
             }
             ProbeOutcome::DialTimedOut | ProbeOutcome::Unreachable(_) => {
-                let has_pings = self.is_connected() && !self.lacks_http2();
-                if has_pings {
-                    self.last_dial = Dial::Dropped;
-                } else if self.last_dial == Dial::Accepted {
-                    self.last_dial = Dial::Unanswered;
-                }
+                self.record_unanswered_dial();
             }
             _ => {}
         }
@@ -443,6 +446,21 @@ impl Pinger {
             .is_none_or(|connection| !connection.has_http2)
         {
             self.handle_closed();
+        }
+    }
+
+    /// Records what has become of a probe's dial. A failed probe delays the renewal of the ping
+    /// connection, so its dial may be the only one before the apiserver closes that connection.
+    pub(super) fn handle_probe(&mut self, outcome: &ProbeOutcome) {
+        match outcome {
+            ProbeOutcome::DialTimedOut | ProbeOutcome::Unreachable(_) => {
+                self.record_unanswered_dial();
+            }
+            ProbeOutcome::Refused => self.record_answered_dial(Dial::Refused),
+            ProbeOutcome::Status { .. } if self.is_connected() => {
+                self.record_answered_dial(Dial::Accepted);
+            }
+            _ => {}
         }
     }
 
@@ -456,6 +474,11 @@ impl Pinger {
     /// Records the answer to a ping, and returns whether it arrived in time.
     pub(super) fn handle_answer(&mut self, took: Duration, was_retransmitted: bool) -> bool {
         self.history.end_silence();
+        // A stopping apiserver ends the ping connection when it closes its port. So this refusal
+        // has come from a firewall, and established connections work.
+        if self.last_dial == Dial::Refused {
+            self.history.refused_dials = MAX_CLOSED_PORT_INTERVALS;
+        }
         self.path_rtt = self.path_rtt.min(took);
         let ping = self.outstanding.take().unwrap_or_default();
         if ping.is_overdue() {
@@ -505,17 +528,21 @@ impl Pinger {
     /// some time while the ping waited.
     pub(super) fn handle_refusal(&mut self, random: f64) {
         if self.outstanding.as_ref().is_none_or(|ping| ping.spans_gap) {
-            self.handle_path_works(random);
+            self.record_reachable(random);
         }
         self.record_answered_dial(Dial::Refused);
     }
 
-    /// Handles a successful TCP dial that tested whether the endpoint is reachable. If a ping has
-    /// had no TCP ACK for `MAX_BACKOFF`, the agent replaces the ping connection. It does so only
-    /// with a chance of 30%, decided by `random` (0 to 1), so that the nodes do not all reconnect
-    /// at once.
+    /// Handles a successful TCP dial that tested whether the endpoint is reachable.
     pub(super) fn handle_path_works(&mut self, random: f64) {
+        self.record_reachable(random);
         self.record_answered_dial(Dial::Accepted);
+    }
+
+    /// If a ping has had no TCP ACK for `MAX_BACKOFF`, the agent replaces the ping connection. It
+    /// does so only with a chance of 30%, decided by `random` (0 to 1), so that the nodes do not all
+    /// reconnect at once.
+    fn record_reachable(&mut self, random: f64) {
         if self.outstanding.is_none() && self.history.is_unreachable() {
             self.history.end_silence();
         }
@@ -531,6 +558,18 @@ impl Pinger {
     fn record_answered_dial(&mut self, dial: Dial) {
         self.last_dial = dial;
         self.history.unanswered_dials = 0;
+        if dial == Dial::Accepted {
+            self.history.refused_dials = 0;
+        }
+    }
+
+    fn record_unanswered_dial(&mut self) {
+        let has_pings = self.is_connected() && !self.lacks_http2();
+        if has_pings {
+            self.last_dial = Dial::Dropped;
+        } else if self.last_dial == Dial::Accepted {
+            self.last_dial = Dial::Unanswered;
+        }
     }
 }
 

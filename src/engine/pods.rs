@@ -9,16 +9,29 @@ use std::collections::BTreeMap;
 use super::endpoint::Endpoint;
 use super::event::{HealthState, PodOrders, ResetReason};
 use super::monitor::Monitor;
+use super::time::Moment;
 
 /// Computes which apiservers this node's pods should use and avoid, and which of their connections
 /// to reset. If `evicts` is false, established connections are left alone.
-pub(super) fn orders(monitors: &BTreeMap<Endpoint, Monitor>, evicts: bool) -> PodOrders {
+pub(super) fn orders(
+    now: Moment,
+    monitors: &BTreeMap<Endpoint, Monitor>,
+    evicts: bool,
+) -> PodOrders {
     let mut apiservers: Vec<_> = monitors.values().collect();
     apiservers.retain(|monitor| !monitor.entry.service_addresses.is_empty());
+    // Without a target, pods could return to an apiserver that they have just left for lost etcd.
+    // They had better wait for one whose ping is overdue.
+    let has_withheld = apiservers.iter().any(|monitor| monitor.is_withheld(now));
+    let state = |monitor: &Monitor| match monitor.state() {
+        HealthState::Suspect if has_withheld => monitor.state_while_answering(),
+        state => state,
+    };
     // Prefer apiservers that are known to be ready and are neither slow nor recovering. Unknown readiness may mean
     // that the apiserver is starting, and answers 403 to clients until it has loaded RBAC.
     let doubts = |monitor: &Monitor| {
         (
+            monitor.state(),
             monitor.is_readiness_unknown(),
             monitor.pinger.history.is_slow(),
             monitor.readiness.is_recovering(),
@@ -26,13 +39,13 @@ pub(super) fn orders(monitors: &BTreeMap<Endpoint, Monitor>, evicts: bool) -> Po
     };
     let ready = apiservers
         .iter()
-        .filter(|monitor| monitor.state() == HealthState::Ready && !monitor.entry.is_last_resort);
+        .filter(|monitor| state(monitor) == HealthState::Ready && !monitor.entry.is_last_resort);
     let fewest_doubts = ready.map(|monitor| doubts(monitor)).min();
 
     let (mut orders, mut is_cut_off) = (PodOrders::default(), false);
     for apiserver in apiservers {
         let addresses = &apiserver.entry.service_addresses;
-        match apiserver.state() {
+        match state(apiserver) {
             // Neither use nor avoid an apiserver that has not been probed yet.
             HealthState::Unverified => {}
             HealthState::Ready

@@ -37,6 +37,8 @@ pub(crate) enum Server {
     Rejecting,
     /// Drops new connections, and serves established ones.
     DroppingDials,
+    /// Refuses new connections, and serves established ones.
+    RefusingDials,
     /// Fails its check of etcd.
     WithoutEtcd,
     /// Answers pings, and no request.
@@ -192,7 +194,10 @@ impl Harness {
                 let outcome = ProbeOutcome::DialTimedOut;
                 report(request.limits.dial, PingEvent::ConnectFailed(outcome));
             }
-            (PingOrder::Connect(_), Server::Refusing | Server::Rejecting) => {
+            (
+                PingOrder::Connect(_),
+                Server::Refusing | Server::Rejecting | Server::RefusingDials,
+            ) => {
                 report(ROUND_TRIP, PingEvent::ConnectFailed(ProbeOutcome::Refused));
             }
             (PingOrder::Connect(_), _) => {
@@ -227,7 +232,7 @@ impl Harness {
                     },
                 );
             }
-            (PingOrder::Dial, Server::Refusing | Server::Rejecting) => {
+            (PingOrder::Dial, Server::Refusing | Server::Rejecting | Server::RefusingDials) => {
                 report(ROUND_TRIP, PingEvent::DialRefused);
             }
             (PingOrder::Dial, Server::DroppingDials) => {}
@@ -276,7 +281,9 @@ impl Harness {
             Server::Silent | Server::DroppingDials => {
                 (request.limits.dial, ProbeOutcome::DialTimedOut)
             }
-            Server::Refusing | Server::Rejecting => (ROUND_TRIP, ProbeOutcome::Refused),
+            Server::Refusing | Server::Rejecting | Server::RefusingDials => {
+                (ROUND_TRIP, ProbeOutcome::Refused)
+            }
         };
         let result = ProbeResult {
             endpoint: request.endpoint,

@@ -18,7 +18,7 @@ use super::state::learnt::Learnt;
 use crate::config::Config;
 use crate::engine::event::{
     Configuration, HealthState, History, LeftOut, LocalHealth, Notice, PingEvent, PodOrders,
-    ProbeRequest,
+    ProbeRequest, ResetReason,
 };
 use crate::engine::policy::LASTING_FAULT_TIME;
 use crate::engine::{Effect, Endpoint, Event, Explanation, Routing, Source};
@@ -57,6 +57,7 @@ pub(super) enum Command {
 pub(super) struct EngineStatus {
     pub(super) endpoints: Vec<Explanation>,
     pub(super) cluster_size: u32,
+    pub(super) is_own_port_closed: bool,
     /// Warnings about endpoints that the engine ignores.
     pub(super) notes: Vec<String>,
     /// The discovered addresses that are outside `allow-cidrs`.
@@ -137,6 +138,7 @@ impl Driver {
                 let _ = reply.send(EngineStatus {
                     endpoints,
                     cluster_size: self.inputs.news.borrow().cluster_size.max(1),
+                    is_own_port_closed: self.engine.inner().is_own_port_closed(),
                     notes: self.ignored_endpoints(),
                     excluded: self
                         .left_out(LeftOut::NotAllowed)
@@ -399,6 +401,8 @@ fn log(notice: &Notice, prober: &dyn Prober) {
             if let Some(cause) = result.cause {
                 let reason = cause.to_string();
                 info!(from = %endpoint, reason, remaining = result.spared, "connection rebalanced");
+            } else if result.reason == ResetReason::ClosedPort {
+                info!(%endpoint, reason, reset = result.reset, spared = result.spared, "connections reset");
             } else {
                 warn!(%endpoint, reason, reset = result.reset, spared = result.spared, "connections reset");
             }
@@ -408,20 +412,7 @@ fn log(notice: &Notice, prober: &dyn Prober) {
             reason,
             connections,
             is_dry_run,
-        } => {
-            let (evidence, reason) = (reason.to_string(), reason.as_str());
-            let action = if *is_dry_run {
-                "connections would be evicted, but the setting `evict` is false"
-            } else {
-                "evicting connections"
-            };
-            // An apiserver that starts looks hung for some seconds, and has no connections yet.
-            if *connections == 0 {
-                info!(%endpoint, reason, evidence, "{action}; none passes through the agent");
-            } else {
-                warn!(%endpoint, reason, evidence, connections, "{action}");
-            }
-        }
+        } => log_eviction(*endpoint, *reason, *connections, *is_dry_run),
         Notice::EndpointLeftOut {
             endpoint,
             source,
@@ -444,5 +435,26 @@ fn log(notice: &Notice, prober: &dyn Prober) {
             outage_s = lasted.as_secs(),
             "an apiserver can be reached again"
         ),
+    }
+}
+
+fn log_eviction(endpoint: Endpoint, reason: ResetReason, connections: u32, is_dry_run: bool) {
+    // Each restart of a healthy apiserver closes its port.
+    let is_routine = reason == ResetReason::ClosedPort;
+    let (evidence, reason) = (reason.to_string(), reason.as_str());
+    let action = if is_dry_run {
+        "connections would be evicted, but the setting `evict` is false"
+    } else if is_routine {
+        "ending silent connections to a closed port"
+    } else {
+        "evicting connections"
+    };
+    // An apiserver that starts looks hung for some seconds, and has no connections yet.
+    if connections == 0 {
+        info!(%endpoint, reason, evidence, "{action}; none passes through the agent");
+    } else if is_routine {
+        info!(%endpoint, reason, evidence, connections, "{action}");
+    } else {
+        warn!(%endpoint, reason, evidence, connections, "{action}");
     }
 }

@@ -430,3 +430,37 @@ fn a_short_failure_of_the_others_readyz_does_not_keep_clients_on_a_slow_one() {
     node.run_for(FAILOVER_TIME);
     assert!(node.first_eviction().is_some());
 }
+
+/// A node that has just evicted its first apiserver for lost etcd, when the second begins to hang.
+fn node_with_hang_after_eviction() -> Harness {
+    let mut node = Harness::new(&[1, 2]);
+    node.announce(2, ApiserverState::Ready);
+    node.set(1, Server::WithoutEtcd);
+    node.announce(1, ApiserverState::WithoutEtcd);
+    node.run_for(secs(3));
+    assert!(node.first_eviction().is_some());
+    node.set(2, Server::Hung);
+    node
+}
+
+#[test]
+fn evicted_clients_wait_out_a_pause_of_the_apiserver_that_has_etcd() {
+    let mut node = node_with_hang_after_eviction();
+    for tenth in 0..30 {
+        node.run_for(Duration::from_millis(100));
+        assert!(!node.eligible().contains(&1), "after {tenth} tenths");
+        if tenth < 20 {
+            assert_eq!(node.engine.pod_orders.targets, [apiserver(2)].into());
+        }
+    }
+    node.run_for(secs(5));
+    assert!(node.eligible().contains(&1), "the hang is no pause");
+}
+
+#[test]
+fn an_evicted_apiserver_gets_clients_as_soon_as_it_has_etcd_again() {
+    let mut node = node_with_hang_after_eviction();
+    node.set(1, Server::Status(200));
+    node.announce(1, ApiserverState::Ready);
+    assert!(node.eligible().contains(&1));
+}

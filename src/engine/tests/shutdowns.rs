@@ -11,27 +11,74 @@ fn node_with_closed_port(time: Duration) -> Harness {
     node
 }
 
+fn first_death(node: &Harness) -> Option<Moment> {
+    let mut evictions = node.evictions();
+    let (at, _) = evictions.find(|(_, eviction)| eviction.reason == ResetReason::Dead)?;
+    Some(at)
+}
+
 #[test]
 fn a_loss_of_power_is_found_at_any_time_after_the_port_has_closed() {
     for seconds in 0..60 {
         let mut node = node_with_closed_port(secs(seconds));
         node.set(1, Server::Silent);
         node.run_for(FAILOVER_TIME);
-        let reason = node.first_eviction().map(|(_, reason)| reason);
-        assert_eq!(reason, Some(ResetReason::Dead), "after {seconds} s");
+        assert!(first_death(&node).is_some(), "after {seconds} s");
         assert!(node.engine.pod_orders.evicted.contains_key(&apiserver(1)));
     }
 }
 
 #[test]
-fn a_short_gap_in_a_shutdown_evicts_nothing() {
+fn silent_connections_leave_a_closed_port_after_a_webhooks_timeout() {
+    let mut node = node_with_closed_port(secs(11));
+    assert_eq!(node.first_eviction(), None);
+    for seconds in [2, 45] {
+        node.effects.clear();
+        node.run_for(secs(seconds));
+        let (_, eviction) = node.evictions().last().unwrap();
+        assert!(!eviction.quiet_time_of_http2.is_zero());
+        assert_eq!(eviction.quiet_time_of_others, None);
+        assert!(node.engine.pod_orders.evicted.contains_key(&apiserver(1)));
+    }
+
+    // The apiserver has exited by now.
+    node.run_for(secs(15));
+    node.effects.clear();
+    node.run_for(secs(600));
+    assert_eq!(node.first_eviction(), None);
+
+    node.set(1, Server::Status(200));
+    node.run_for(secs(30));
+    node.set(1, Server::Refusing);
+    node.run_for(secs(13));
+    assert!(node.first_eviction().is_some(), "at the next shutdown");
+}
+
+#[test]
+fn a_closed_port_evicts_only_an_apiserver_and_only_beside_a_reference() {
+    for (closed, second) in [
+        (1, Server::Status(500)),
+        (LOAD_BALANCER, Server::Status(200)),
+    ] {
+        let mut node = Harness::unstarted(&[]);
+        node.set(2, second);
+        node.configure(Source::Service, &[1, 2]);
+        node.run_for(secs(60));
+        node.set(closed, Server::Refusing);
+        node.run_for(secs(90));
+        assert_eq!(node.first_eviction(), None, "{closed}");
+    }
+}
+
+#[test]
+fn a_short_gap_in_a_shutdown_makes_no_apiserver_dead() {
     for seconds in 0..60 {
         let mut node = node_with_closed_port(secs(seconds));
         node.set(1, Server::Silent);
         node.run_for(secs(3));
         node.set(1, Server::Refusing);
         node.run_for(secs(60));
-        assert_eq!(node.first_eviction(), None, "after {seconds} s");
+        assert_eq!(first_death(&node), None, "after {seconds} s");
     }
 }
 
@@ -60,13 +107,32 @@ fn a_new_agent_finds_an_apiserver_that_has_already_lost_power() {
 
 #[test]
 fn dials_that_failed_while_pings_were_answered_evict_nothing() {
-    let mut node = Harness::new(&[1, 2]);
-    node.set(1, Server::DroppingDials);
-    node.run_for(secs(90));
-    // The apiserver closes the idle connection.
-    node.handle(Event::Ping(apiserver(1), PingEvent::Closed));
-    node.run_for(secs(60));
-    assert_eq!(node.first_eviction(), None);
+    for firewall in [Server::DroppingDials, Server::RefusingDials] {
+        let mut node = Harness::new(&[1, 2]);
+        node.set(1, firewall);
+        node.run_for(secs(90));
+        // The apiserver closes the idle connection.
+        node.handle(Event::Ping(apiserver(1), PingEvent::Closed));
+        node.run_for(secs(90));
+        assert_eq!(node.first_eviction(), None, "{firewall:?}");
+    }
+}
+
+#[test]
+fn a_probe_shows_whether_dials_failed_while_pings_were_answered() {
+    for (then, is_dead) in [(Server::DroppingDials, false), (Server::Status(200), true)] {
+        let mut node = Harness::unstarted(&[1, 2]);
+        node.run_for(secs(5));
+        node.set(1, Server::DroppingDials);
+        node.handle(Event::ClientFailed(apiserver(1)));
+        node.run_for(secs(3));
+        node.set(1, then);
+        node.run_for(secs(5));
+        node.set(1, Server::DroppingDials);
+        node.handle(Event::Ping(apiserver(1), PingEvent::Closed));
+        node.run_for(secs(30));
+        assert_eq!(first_death(&node).is_some(), is_dead, "{then:?}");
+    }
 }
 
 /// An apiserver closes its client of etcd when its requests have drained, and exits within 2 s.
@@ -80,7 +146,7 @@ fn the_etcd_check_that_fails_at_the_end_of_a_shutdown_evicts_nothing() {
             (Server::Status(200), 30),
             (Server::Status(500), 15),
             (Server::WithoutEtcd, 2),
-            (Server::Refusing, 60),
+            (Server::Refusing, 10),
         ] {
             node.set(1, phase);
             node.handle(Event::ClientFailed(apiserver(1)));

@@ -118,10 +118,10 @@ etcd-frozen() {
         'each "$control_planes" on pkill -STOP -x etcd; sleep 15; each "$control_planes" on pkill -CONT -x etcd; sleep 5'
 }
 
-# The apiserver itself ends its connections after a minute.
+# Silent connections are reset later. `maintenance harmless-stops` shows that the others stay.
 shutdown() {
-    cuts_nothing "A graceful shutdown cuts nothing" \
-        'on $victim "systemctl stop kubelet; pkill -x kube-apiserver; sleep 15; pkill -KILL -x kube-apiserver || true; systemctl start kubelet"'
+    cuts_nothing "The first 10 s of a graceful shutdown cut nothing" \
+        'on $victim "systemctl stop kubelet; pkill -x kube-apiserver; sleep 10; pkill -KILL -x kube-apiserver || true; systemctl start kubelet"'
 }
 
 # Each process is frozen for longer than the steering lasts, and then killed.

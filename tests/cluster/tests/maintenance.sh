@@ -50,7 +50,7 @@ silence_of() { awk '$3 == "marked" { longest[FILENAME] = 0 } $3 == "silent" && $
     END { for (name in longest) if (longest[name] > most) most = longest[name]; print most + 0 }' leader-"$1"-*.log; }
 
 # trial TITLE COMMAND...: during the command, and for 20 s more, the protected leaders must keep their leases, and their informers
-# must get events. With may_be_silent=1, the silence is only printed.
+# must get events.
 trial() {
     step "$1"
     local node log
@@ -66,7 +66,7 @@ trial() {
     echo "        leases lost: ${lost[$workers]}, without prismesh ${lost[$unprotected]};" \
         "longest silence from 5 s: ${silence[$workers]} s, without prismesh ${silence[$unprotected]} s"
     if ((lost[$unprotected] > 0 || silence[$unprotected] > longest_silence)); then harmful_parts+=("$part"); fi
-    if ((lost[$workers] > 0 || silence[$workers] > longest_silence && !${may_be_silent-0})); then failed_parts+=("$part"); fi
+    if ((lost[$workers] > 0 || silence[$workers] > longest_silence)); then failed_parts+=("$part"); fi
 }
 
 has_ended() { exits_with 1 on "$victim" pgrep -x "$1"; }
@@ -108,6 +108,14 @@ reboot-containers-last() {
 
 reboot-containers-first() {
     trial "systemctl reboot: the containers are stopped beside the other units" reboot_in_order "$signal_containers"
+    boot_again
+}
+
+# The apiserver's last hook needs etcd. If it ends in time, the port closes at once, and the watches stay open.
+reboot-port-first() {
+    trial "systemctl reboot: the apiserver closes its port before etcd is signalled" reboot_in_order "pkill -x kube-apiserver
+        while ss -Hltn sport 6443 | grep -q .; do sleep 0.1; done
+        pkill -x 'etcd|prismesh'"
     boot_again
 }
 
@@ -155,7 +163,7 @@ lose_power_in_shutdown() {
 }
 
 etcd-upgrade() {
-    may_be_silent=1 trial "The apiserver gets SIGTERM, and 10 s later its etcd stops for 25 s" restart_etcd_in_shutdown
+    trial "The apiserver gets SIGTERM, and 10 s later its etcd stops for 25 s" restart_etcd_in_shutdown
     recover
     set_apiserver_flags --shutdown-watch-termination-grace-period=5s
     trial "The same with --shutdown-watch-termination-grace-period" restart_etcd_in_shutdown
@@ -176,20 +184,31 @@ set_apiserver_flags() {
     recover
 }
 
-count_evictions() { on $workers journalctl --quiet --unit prismesh --output cat | awk '/evicting connections/ { count++ } END { print count + 0 }'; }
-
 # With --shutdown-send-retry-after, the port stays open until the requests have drained, and the etcd check then fails by itself.
 harmless-stops() {
-    local before
+    local began
     set_apiserver_flags --shutdown-delay-duration=15s --shutdown-send-retry-after
-    before=$(count_evictions)
+    began=$EPOCHSECONDS
     trial "The agent stops alone" on "$victim" systemctl stop prismesh.socket prismesh.service
     on "$victim" systemctl start prismesh
     trial "The apiserver stops alone, with a delay of 15 s" stop_apiserver
-    [[ $(count_evictions) == "$before" ]]
+    was_harmless "$began"
     on "$victim" systemctl start kubelet
     recover
     set_apiserver_flags
+    began=$EPOCHSECONDS
+    trial "The apiserver stops alone, and serves its watches behind a closed port" stop_apiserver
+    prints 'ending silent connections' on $workers journalctl --quiet --unit prismesh --since "@$began"
+    was_harmless "$began"
+    on "$victim" systemctl start kubelet
+    recover
+}
+
+# was_harmless TIME: since then, the worker has logged no warning, and has reset no connection of the busy leaders in pods.
+was_harmless() {
+    local log="journalctl --quiet --unit prismesh --unit prismesh-root --since @$1"
+    lacks . on $workers "$log --priority warning"
+    lacks 'evicting connections|reset connections of the pod ' on $workers "$log"
 }
 
 stop_apiserver() {
@@ -202,7 +221,7 @@ reset() { trial "kubeadm reset" quietly on "$victim" kubeadm reset --force; }
 installation=package
 if [[ ${1-} =~ ^(package|chart)$ ]]; then installation=$1 && shift; fi
 if (($# == 0)); then
-    set -- reboot-containers-{last,first} reboot-graceful
+    set -- reboot-containers-{last,first} reboot-port-first reboot-graceful
     [[ $installation == chart ]] || set -- "$@" certificates upgrade power-loss-in-shutdown harmless-stops etcd-upgrade reset
 fi
 create_cluster "$workers $unprotected"

@@ -129,6 +129,19 @@ async fn after_sigterm_a_control_plane_agent_goes_on_until_a_second_signal() -> 
     let mut agent = env.agent().apiserver(11).start_ready(&[11]).await?;
     agent.process.terminate()?;
     agent.wait_for_log(&["stopping"], TIMEOUT).await?;
+    apiserver.suspend()?;
+    agent
+        .wait_for_log(&["state changed", "to=\"down\""], TIMEOUT)
+        .await?;
+    ensure!(!agent.log().contains("drain"), "{}", agent.log());
+    check_exits_immediately(agent).await
+}
+
+#[tokio::test]
+async fn a_control_plane_agent_does_not_wait_for_an_apiserver_that_has_ended() -> Result<()> {
+    let env = TestEnv::new().await?;
+    let mut apiserver = env.start_apiserver(11).await?;
+    let agent = env.agent().apiserver(11).start_ready(&[11]).await?;
     apiserver.kill();
     agent
         .wait_for_log(&["state changed", "to=\"down\""], TIMEOUT)

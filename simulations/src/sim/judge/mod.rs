@@ -46,6 +46,7 @@ impl Verdict {
         for connection in &record.log.connections {
             promises::connects(record, connection, &mut verdict);
             promises::leader_fails_over(record, connection, &mut verdict);
+            promises::stale_watch_ends(record, connection, &mut verdict);
             promises::is_not_cut(record, connection, &mut verdict);
             promises::keeps_bytes(record, connection, &mut verdict);
             promises::goes_near(record, connection, &mut verdict);

@@ -3,10 +3,17 @@
 use super::Verdict;
 use super::record::{Condition, Record, has_agent};
 use crate::sim::model::log::{Answer, ClientKind, Connection, End};
-use crate::sim::model::state::{MachineId, Ms, ProcessState, Server, State, Traffic};
+use crate::sim::model::state::{MachineId, Mode, Ms, Phase, ProcessState, Server, State, Traffic};
 
 /// Promise 2: a leader's connection to a failed apiserver ends within this time.
 const FAILOVER_TIME: Ms = 8_000;
+/// Promise 2: a watch on an apiserver that has closed its port, and sends no events, ends within this
+/// time.
+const STALE_WATCH_TIME: Ms = 15_000;
+/// An apiserver exits at most this long after it has closed its port, unless it hangs.
+const DRAIN_TIME: Ms = 60_000;
+/// Promise 3: after an apiserver has closed its port, a request may wait this long for a webhook.
+const WEBHOOK_TIMEOUT: Ms = 10_000;
 /// The longest time that a check looks back. Promise 2 requires failover from a starved apiserver
 /// only if it was healthy for this long before, and another still is.
 const MEMORY: Ms = 30_000;
@@ -175,6 +182,53 @@ pub(super) fn leader_fails_over(
     }
 }
 
+/// Checks promise 2: a watch leaves an apiserver that has closed its port, and then hangs or loses
+/// etcd.
+pub(super) fn stale_watch_ends(
+    record: &Record<'_>,
+    connection: &Connection,
+    verdict: &mut Verdict,
+) {
+    let (client, history) = (record.client(connection), &record.history);
+    let is_covered = connection.is_proxied || client.kind == ClientKind::Pod;
+    let Some(answer) = connection.answer.filter(|answer| !answer.is_relayed) else {
+        return;
+    };
+    if !is_covered || !connection.has_watch || client.kind.lease_duration().is_none() {
+        return;
+    }
+    let (node, apiserver, ended) = (client.node, answer.apiserver, record.end_of(connection));
+    let is_draining = |state: &State| state.server(apiserver).phase == Phase::Draining;
+    let is_stale = |state: &State| {
+        let server = state.server(apiserver);
+        is_draining(state) && (server.mode == Mode::Hung || server.lacks_etcd())
+    };
+    let mut spans = history.spans(answer.at, ended);
+    let Some((began, ..)) = spans.find(|(.., state)| is_stale(state)) else {
+        return;
+    };
+    let deadline = began + STALE_WATCH_TIME;
+    let drained = history.time_with(answer.at, deadline, is_draining);
+    let is_path_clear = |state: &State| {
+        let path = state.round_trip(node, apiserver, Traffic::Api);
+        path.open && path.loss == 0.0 && state.server(apiserver).mode != Mode::QueueFull
+    };
+    if deadline > record.plan.lasts
+        || drained > DRAIN_TIME
+        || !history.throughout(began, deadline, is_stale)
+        || !history.throughout(began.saturating_sub(MEMORY), deadline, is_path_clear)
+        || !record.has_agent(node, began, deadline)
+        || record.healthy(node, began, deadline).is_empty()
+    {
+        return;
+    }
+    verdict.check(2, ended <= deadline, || {
+        let (node, apiserver) = (record.name(node), record.name(apiserver));
+        let (began, lasted) = (seconds(began), seconds(ended - began));
+        format!("a watch from {node} to {apiserver} was stale from {began}, for {lasted}")
+    });
+}
+
 /// Whether the node's round trip to the apiserver has risen considerably shortly before `at`.
 fn has_longer_path(record: &Record<'_>, node: MachineId, apiserver: MachineId, at: Ms) -> bool {
     let spans = record
@@ -229,6 +283,7 @@ pub(super) fn is_not_cut(record: &Record<'_>, connection: &Connection, verdict: 
     if is_covered
         && client.kind.has_watch()
         && !(is_cut && has_reason_to_rebalance(record, connection, answer))
+        && !(is_cut && is_silent_in_drain(record, connection, apiserver))
         && trouble <= short_fault
         && history.throughout(answer.at, ended, goes_on)
     {
@@ -240,9 +295,26 @@ pub(super) fn is_not_cut(record: &Record<'_>, connection: &Connection, verdict: 
     }
 }
 
+/// Whether promise 3 allows the end of a connection because it was silent, and its apiserver had
+/// closed its port some time before.
+fn is_silent_in_drain(record: &Record<'_>, connection: &Connection, apiserver: MachineId) -> bool {
+    let (client, ended) = (record.client(connection), record.end_of(connection));
+    let is_closed = |state: &State| !state.server(apiserver).is_port_open();
+    let is_recent = |event: &Ms| (ended.saturating_sub(SHORT_FAULT)..ended).contains(event);
+    client.kind != ClientKind::Exec
+        && !client.events.iter().any(is_recent)
+        && record
+            .history
+            .throughout(ended.saturating_sub(WEBHOOK_TIMEOUT), ended, is_closed)
+}
+
 fn can_be_rebalanced(record: &Record<'_>, connection: &Connection) -> bool {
     let kind = record.client(connection).kind;
-    connection.is_proxied && matches!(kind, ClientKind::Kubelet | ClientKind::Leader)
+    connection.is_proxied
+        && matches!(
+            kind,
+            ClientKind::Kubelet | ClientKind::Leader | ClientKind::Quiet
+        )
 }
 
 /// Whether promise 3 allows the end of a connection as rebalancing. The connection must be old. And

@@ -209,7 +209,7 @@ impl Record<'_> {
                 && server.mode != Mode::Dropping;
             match Condition::of(state, node, apiserver) {
                 // A refused dial says nothing about the watches of a stopping apiserver. It may hang,
-                // lack etcd, or have lost them in a short loss of power.
+                // lack etcd, or have lost them in a short loss of power. Such watches get more time.
                 _ if is_reached && matches!(server.phase, Phase::Draining | Phase::Exited) => false,
                 Condition::WithoutEtcd => gossips(state, node, apiserver),
                 condition => condition.is_failed(),
