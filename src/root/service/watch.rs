@@ -22,7 +22,7 @@ use hyper::StatusCode;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::info;
 
-use super::chart;
+use super::{FIRST_READ_TIME, chart};
 use crate::config::{OPERATOR_FILE, Settings};
 use crate::protection::verdict::Finding;
 use crate::root::cluster::{Cluster, ClusterEndpoint, ClusterInputs, ListChange};
@@ -62,6 +62,7 @@ pub(super) async fn run(
         node,
         agent,
         problems,
+        started: Instant::now(),
         next_check: Instant::now() + CHECK_INTERVAL,
         denied_since: None,
     };
@@ -132,6 +133,7 @@ struct Watcher<'a> {
     node: &'a Enrolment,
     agent: Account,
     problems: &'a Problems,
+    started: Instant,
     next_check: Instant,
     /// Since when each session has been denied a permission.
     denied_since: Option<Instant>,
@@ -181,8 +183,9 @@ impl Watcher<'_> {
     async fn report_failure(&self, error: anyhow::Error, backoff: &Backoff) {
         // Watches break routinely, when an apiserver fails or the redirect starts, so normally only
         // log the error. Add it to the node's verdict if it persists, if it is a 401, or if this
-        // node has never read the API.
-        let is_first = !File::Cluster.exists();
+        // node has never read the API. A new pod has not had the time for that yet.
+        let is_new_pod = self.node.is_pod() && self.started.elapsed() < FIRST_READ_TIME;
+        let is_first = !File::Cluster.exists() && !is_new_pod;
         let is_refusal = is_refused(&error, StatusCode::UNAUTHORIZED);
         let persists = backoff.0 >= Backoff::MAX && !self.is_newly_denied();
         if is_first || is_refusal || persists {

@@ -15,6 +15,8 @@ is_protected() {
     [[ $1 == cp-* ]] || within 90 is_redirected "$1" kubelet
 }
 
+has_started_quietly() { lacks 'WARN|ERROR' on "$1" 'cat /var/log/pods/kube-system_prismesh-*/*/*.log'; }
+
 agent_of() { on "$1" pgrep --full "'^/prismesh run'"; }
 
 keys_of() { keyring_of "$1" "/proc/$(agent_of "$1")/root" | on "$1" 'cat >/run/keys; prismesh key list /run/keys' | cut -d' ' -f1; }
@@ -78,6 +80,7 @@ rollout() {
     on worker-1 touch "/proc/$(agent_of worker-1)/root/$marker"
     follow cp-1 containers#protect-pods-too
     each "$protected" is_protected pods
+    each "$protected" has_started_quietly
     all_have_keys "$keys"
     on worker-1 ls "/proc/$(agent_of worker-1)/root/"{$marker,${marker%/*}/learnt.json} >/dev/null
 }
@@ -199,6 +202,7 @@ step "helm install"
 follow cp-1 containers#install-with-helm
 each "$protected" is_protected
 each "$protected" gets_verdict protected
+each "$protected" has_started_quietly
 prints 'is redirected' output_of cp-1 containers#check-the-pods
 for part in "$@"; do
     "$part"
