@@ -456,7 +456,6 @@ impl Pinger {
             ProbeOutcome::DialTimedOut | ProbeOutcome::Unreachable(_) => {
                 self.record_unanswered_dial();
             }
-            ProbeOutcome::Refused => self.record_answered_dial(Dial::Refused),
             ProbeOutcome::Status { .. } if self.is_connected() => {
                 self.record_answered_dial(Dial::Accepted);
             }

@@ -439,8 +439,8 @@ fn blame_allowlist(facts: &Facts<'_>, findings: &mut Vec<Finding>) -> bool {
             endpoint.sources.contains(&Source::Local) && endpoint.state == HealthState::Down;
         // An apiserver that has not answered since the agent's start is not eligible either, but
         // the setting is not the cause of that.
-        let is_left_out = !endpoint.eligible
-            && matches!(endpoint.state, HealthState::Ready | HealthState::NotReady);
+        let answers = endpoint.is_usable() || endpoint.state == HealthState::NotReady;
+        let is_left_out = answers && !endpoint.eligible;
         if !is_left_out && !is_load_balancer(&endpoint.sources) && !is_own_and_down {
             return false;
         }
