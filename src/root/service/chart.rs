@@ -3,12 +3,14 @@
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt as _, chown};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use clap::Args;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
+use tokio::time::{sleep, timeout};
 use tracing::info;
 
 use crate::config::OPERATOR_FILE;
@@ -23,6 +25,9 @@ use crate::root::redirect::check_no_other_agent;
 
 /// The volume in which the agent creates its state directory.
 const STATE_VOLUME: &str = "/var/lib/prismesh";
+/// A new pod waits this long for the first answer of the API, before it reports a problem.
+pub(super) const FIRST_READ_TIME: Duration = Duration::from_secs(10);
+const FIRST_READ_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Args)]
 pub(super) struct PodOptions {
@@ -83,6 +88,20 @@ impl PodOptions {
         writer.write(File::Enrolment, Some(&node.to_json()?))?;
         Ok(())
     }
+}
+
+/// Waits until a new pod has read the API, for at most [`FIRST_READ_TIME`]. Before that, a reconcile
+/// could only report problems. Returns at once outside a pod.
+pub(super) async fn wait_for_first_read() {
+    if !matches!(Enrolment::read(), Ok(Some(node)) if node.is_pod()) {
+        return;
+    }
+    let first_read = async {
+        while !File::Cluster.exists() {
+            sleep(FIRST_READ_CHECK_INTERVAL).await;
+        }
+    };
+    let _ = timeout(FIRST_READ_TIME, first_read).await;
 }
 
 /// Copies the sealing key, which encrypts the signing keyring, from its Secret to a file. If the

@@ -18,13 +18,13 @@ use std::time::Duration;
 use anyhow::Result;
 use clap::Args;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tracing::info;
 
 use self::inputs::InputSnapshot;
 use self::reconcile::RECONCILE_INTERVAL;
 use super::cluster::Cluster;
-use super::node::state::{Enrolment, File, Reloads, agent_config, read_settings};
+use super::node::state::{Enrolment, Reloads, agent_config, read_settings};
 use super::node::user::{Account, check_is_root};
 use super::problems::{Problems, Topic};
 use super::redirect::{Loader, RulesChange, Sweeper};
@@ -50,9 +50,6 @@ mod watch;
 
 /// The pause between two reconciles while connections wait for their reset.
 const URGENT_RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
-/// A new pod waits this long for the first answer of the API, before it reports a problem.
-const FIRST_READ_TIME: Duration = Duration::from_secs(10);
-const FIRST_READ_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// `log-level` does not apply here, because libraries could then log root's credentials.
 const LOG_FILTER: &str = "prismesh=info";
@@ -188,16 +185,7 @@ async fn keep_reconciling(
     problems: &Problems,
     reloaded: &tokio::sync::watch::Sender<Option<Config>>,
 ) -> Infallible {
-    // A new pod has no files until it has read the API. That is a problem only if it lasts.
-    if matches!(Enrolment::read(), Ok(Some(node)) if node.is_pod()) {
-        let first_read = async {
-            while !File::Cluster.exists() {
-                sleep(FIRST_READ_CHECK_INTERVAL).await;
-            }
-        };
-        let _ = timeout(FIRST_READ_TIME, first_read).await;
-    }
-
+    chart::wait_for_first_read().await;
     let load_balancer = tokio::sync::watch::Sender::new(Vec::new());
     let mut names = Names::start(Arc::new(SystemResolver), load_balancer.subscribe());
     let mut listeners = Vec::new();

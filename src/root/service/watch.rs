@@ -22,7 +22,7 @@ use hyper::StatusCode;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::info;
 
-use super::{FIRST_READ_TIME, chart};
+use super::chart;
 use crate::config::{OPERATOR_FILE, Settings};
 use crate::protection::verdict::Finding;
 use crate::root::cluster::{Cluster, ClusterEndpoint, ClusterInputs, ListChange};
@@ -184,7 +184,7 @@ impl Watcher<'_> {
         // Watches break routinely, when an apiserver fails or the redirect starts, so normally only
         // log the error. Add it to the node's verdict if it persists, if it is a 401, or if this
         // node has never read the API. A new pod has not had the time for that yet.
-        let is_new_pod = self.node.is_pod() && self.started.elapsed() < FIRST_READ_TIME;
+        let is_new_pod = self.node.is_pod() && self.started.elapsed() < chart::FIRST_READ_TIME;
         let is_first = !File::Cluster.exists() && !is_new_pod;
         let is_refusal = is_refused(&error, StatusCode::UNAUTHORIZED);
         let persists = backoff.0 >= Backoff::MAX && !self.is_newly_denied();
