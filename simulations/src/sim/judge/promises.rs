@@ -91,12 +91,13 @@ pub(super) fn leader_fails_over(
     verdict: &mut Verdict,
 ) {
     let (client, history) = (record.client(connection), &record.history);
-    let is_covered = connection.is_proxied || client.kind == ClientKind::Pod;
-    let (Some(answer), Some(lease)) = (connection.answer, client.kind.lease_duration()) else {
+    let (Some(answer), Some(lease)) = (
+        record.covered_answer(connection),
+        client.kind.lease_duration(),
+    ) else {
         return;
     };
-    // No agent can know which apiserver is behind the load balancer.
-    if !client.kind.is_leader() || !is_covered || answer.is_relayed {
+    if !client.kind.is_leader() {
         return;
     }
     let (node, apiserver, ended) = (client.node, answer.apiserver, record.end_of(connection));
@@ -190,11 +191,10 @@ pub(super) fn stale_watch_ends(
     verdict: &mut Verdict,
 ) {
     let (client, history) = (record.client(connection), &record.history);
-    let is_covered = connection.is_proxied || client.kind == ClientKind::Pod;
-    let Some(answer) = connection.answer.filter(|answer| !answer.is_relayed) else {
+    let Some(answer) = record.covered_answer(connection) else {
         return;
     };
-    if !is_covered || !connection.has_watch || client.kind.lease_duration().is_none() {
+    if !connection.has_watch || client.kind.lease_duration().is_none() {
         return;
     }
     let (node, apiserver, ended) = (client.node, answer.apiserver, record.end_of(connection));
@@ -249,9 +249,7 @@ fn has_longer_path(record: &Record<'_>, node: MachineId, apiserver: MachineId, a
 /// than a short time.
 pub(super) fn is_not_cut(record: &Record<'_>, connection: &Connection, verdict: &mut Verdict) {
     let (client, history) = (record.client(connection), &record.history);
-    let is_covered = connection.is_proxied || client.kind == ClientKind::Pod;
-    // Skip connections through the load balancer, which the agent resets on purpose.
-    let Some(answer) = connection.answer.filter(|answer| !answer.is_relayed) else {
+    let Some(answer) = record.covered_answer(connection) else {
         return;
     };
     let (node, apiserver, ended) = (client.node, answer.apiserver, record.end_of(connection));
@@ -280,8 +278,7 @@ pub(super) fn is_not_cut(record: &Record<'_>, connection: &Connection, verdict: 
         ClientKind::Exec => SHORT_FAULT_OF_SESSION,
         _ => SHORT_FAULT,
     };
-    if is_covered
-        && client.kind.has_watch()
+    if client.kind.has_watch()
         && !(is_cut && has_reason_to_rebalance(record, connection, answer))
         && !(is_cut && is_silent_in_drain(record, connection, apiserver))
         && trouble <= short_fault

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use anyhow::Result;
 
 use crate::sim::model::history::History;
-use crate::sim::model::log::{Client, Connection, Log};
+use crate::sim::model::log::{Answer, Client, ClientKind, Connection, Log};
 use crate::sim::model::state::{MachineId, Mode, Ms, Phase, ProcessState, State, Traffic};
 use crate::sim::plan::{Node, Plan};
 
@@ -111,6 +111,18 @@ impl Record<'_> {
 
     pub(crate) fn client(&self, connection: &Connection) -> &Client {
         &self.log.clients[connection.client]
+    }
+
+    /// The connection's answer, if promises 2 and 3 cover it: it is a pod's or passes through the
+    /// agent, and leads straight to an apiserver. No agent can know which apiserver is behind the
+    /// load balancer, so agents reset those connections on purpose.
+    pub(super) fn covered_answer(&self, connection: &Connection) -> Option<Answer> {
+        let answer = connection.answer?;
+        let is_pod = self.client(connection).kind == ClientKind::Pod;
+        if answer.is_relayed || !(connection.is_proxied || is_pod) {
+            return None;
+        }
+        Some(answer)
     }
 
     /// When the connection ended, or the end of the run if it stayed open.
