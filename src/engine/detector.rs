@@ -74,7 +74,7 @@ const SESSION_INTERVALS: u32 = 30;
 const CLOSED_PORT_INTERVALS: u32 = 12;
 /// A stopping apiserver ends its last connections a minute after it has closed its port. If a port
 /// refuses for longer than this, any connections that remain are behind a firewall, and work.
-pub(super) const MAX_CLOSED_PORT_INTERVALS: u32 = 70;
+const MAX_CLOSED_PORT_INTERVALS: u32 = 70;
 /// A load balancer is assumed to stop using an unreachable apiserver within this many seconds.
 /// Until then, unanswered pings through the load balancer may be blamed on that apiserver instead
 /// of on the load balancer.
@@ -169,6 +169,11 @@ impl History {
     pub(super) fn end_silence(&mut self) {
         self.unanswered = 0;
         self.unreachable = 0;
+    }
+
+    /// Keeps refused dials from causing an eviction, until the endpoint accepts a dial again.
+    pub(super) fn ignore_refusals(&mut self) {
+        self.refused_dials = MAX_CLOSED_PORT_INTERVALS;
     }
 
     pub(super) fn unanswered(&self) -> u32 {

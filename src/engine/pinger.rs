@@ -23,7 +23,7 @@
 
 use std::time::Duration;
 
-use super::detector::{History, Interval, MAX_CLOSED_PORT_INTERVALS};
+use super::detector::{History, Interval};
 use super::event::{PingOrder, ProbeOutcome};
 use super::policy::PING_INTERVAL;
 use super::time::{Moment, Tick};
@@ -476,7 +476,7 @@ impl Pinger {
         // A stopping apiserver ends the ping connection when it closes its port. So this refusal
         // has come from a firewall, and established connections work.
         if self.last_dial == Dial::Refused {
-            self.history.refused_dials = MAX_CLOSED_PORT_INTERVALS;
+            self.history.ignore_refusals();
         }
         self.path_rtt = self.path_rtt.min(took);
         let ping = self.outstanding.take().unwrap_or_default();
