@@ -15,7 +15,20 @@ is_protected() {
     [[ $1 == cp-* ]] || within 90 is_redirected "$1" kubelet
 }
 
-has_started_quietly() { lacks 'WARN|ERROR' on "$1" 'cat /var/log/pods/kube-system_prismesh-*/*/*.log'; }
+log_of_pod() { on "$1" 'cat /var/log/pods/kube-system_prismesh-*/*/*.log'; }
+
+has_started_quietly() { lacks 'WARN|ERROR' log_of_pod "$1"; }
+
+# Installs the chart while one node refuses new connections to the API, until its pod has failed to read it.
+install_with_failed_first_read() {
+    local rule='OUTPUT -p tcp --syn --dport 6443 -j REJECT --reject-with tcp-reset' installation
+    on worker-3 "iptables --insert $rule"
+    follow cp-1 containers#install-with-helm &
+    installation=$!
+    within 120 prints 'cannot follow the API' log_of_pod worker-3
+    on worker-3 "iptables --delete $rule"
+    wait $installation
+}
 
 agent_of() { on "$1" pgrep --full "'^/prismesh run'"; }
 
@@ -199,7 +212,7 @@ state=$(state_of_kubernetes)
 since=$(ready_since $protected)
 
 step "helm install"
-follow cp-1 containers#install-with-helm
+install_with_failed_first_read
 each "$protected" is_protected
 each "$protected" gets_verdict protected
 each "$protected" has_started_quietly
