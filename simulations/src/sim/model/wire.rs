@@ -151,7 +151,7 @@ pub(crate) fn readyz_body(status: u16) -> String {
 pub(crate) struct Frame {
     pub(crate) verb: Verb,
     pub(crate) stream: u32,
-    /// HTTP status; 0 in a request.
+    /// HTTP status; 0 in a request, except in [`Verb::Watch`].
     pub(crate) status: u16,
 }
 
@@ -160,15 +160,16 @@ pub(crate) enum Verb {
     Readyz,
     Get,
     Lease,
+    /// Opens all watches of a client. The frame's `status` is the number of those that get events.
     Watch,
-    /// A watch of an object that never changes.
-    QuietWatch,
     /// The apiserver sends a large answer, and closes the connection.
     AnswerAndClose,
     /// The apiserver sends a large answer, and resets the connection.
     AnswerAndReset,
     Ping,
     Event,
+    /// What an apiserver sends on each watch once a minute, even without etcd.
+    Bookmark,
     /// GOAWAY before the connection closes.
     GoAway,
     /// A GOAWAY that only forbids new requests. Open ones, such as watches, continue.
@@ -180,11 +181,11 @@ const VERBS: [(u8, Verb); 11] = [
     (b'G', Verb::Get),
     (b'L', Verb::Lease),
     (b'W', Verb::Watch),
-    (b'Q', Verb::QuietWatch),
     (b'C', Verb::AnswerAndClose),
     (b'X', Verb::AnswerAndReset),
     (b'P', Verb::Ping),
     (b'E', Verb::Event),
+    (b'B', Verb::Bookmark),
     (b'A', Verb::GoAway),
     (b'N', Verb::NoMore),
 ];

@@ -14,6 +14,7 @@ use crate::sim::model::state::{EtcdTopology, Mode, Ms, Traffic};
 
 /// Sanity limits. A larger value is probably a typo, and the simulation would never finish.
 const MAX_NODES: usize = 16_384;
+const MAX_WATCHES: u16 = 1_000;
 const MAX_DURATION: Ms = 7 * 24 * 3_600_000;
 /// In a cluster of up to 5,000 nodes, all agents have started by this time. A fault of an agent may
 /// not begin earlier.
@@ -114,6 +115,15 @@ fn check_cluster(cluster: &Cluster) -> Result<()> {
         ("pods", cluster.pods, nodes - control_planes),
     ] {
         check_count(count, most).context(Place::Key(key))?;
+    }
+    for (key, count) in [
+        ("kubelet-watches", cluster.kubelet_watches),
+        ("leader-watches", cluster.leader_watches),
+    ] {
+        if !(1..=MAX_WATCHES).contains(&count) {
+            let error = format!("a client has 1 to {MAX_WATCHES} watches");
+            return Err(Error::msg(error).context(Place::Key(key)));
+        }
     }
     check_duration(cluster.request_every, 0).context(Place::Key("request-every"))?;
     cluster.seed_machines().context(Place::Key("seeds"))?;

@@ -48,6 +48,10 @@ pub(crate) struct Cluster {
     pub(crate) leaders: usize,
     /// Lease-holding controllers in pods, one on each of the first workers. This implies `listed`.
     pub(crate) pods: usize,
+    /// The watches on each kubelet's connection.
+    pub(crate) kubelet_watches: u16,
+    /// The watches on each leader's connection, on nodes and in pods.
+    pub(crate) leader_watches: u16,
     /// Streams without HTTP/2, as of `kubectl exec`, spread over the nodes.
     pub(crate) execs: usize,
     /// Watches without events, each on a connection of its own, spread over the nodes.
@@ -73,6 +77,8 @@ impl Default for Cluster {
             listed: false,
             leaders: 0,
             pods: 0,
+            kubelet_watches: 1,
+            leader_watches: 1,
             execs: 0,
             quiet: 0,
             downloads: 0,

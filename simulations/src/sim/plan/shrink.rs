@@ -24,6 +24,8 @@ pub(crate) fn candidates(plan: &Plan) -> Vec<Plan> {
         });
     }
     add(&|plan| plan.cluster.pods = 0);
+    add(&|plan| plan.cluster.kubelet_watches = 1);
+    add(&|plan| plan.cluster.leader_watches = 1);
     add(&|plan| plan.cluster.execs = 0);
     add(&|plan| plan.cluster.quiet = 0);
     add(&|plan| plan.cluster.downloads = 0);

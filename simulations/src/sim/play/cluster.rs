@@ -75,9 +75,12 @@ impl LiveCluster {
             .expect_clients(watchers.count(), request_rate);
         for (machine, kinds) in clients.into_iter().enumerate() {
             let host = Host::new(&live.sim, machine);
-            let clients = kinds
-                .into_iter()
-                .map(|kind| (kind, Client::new(host.clone(), kind)));
+            let clients = kinds.into_iter().map(|kind| {
+                (
+                    kind,
+                    Client::new(host.clone(), kind, watches(cluster, kind)),
+                )
+            });
             let clients: Vec<_> = clients.collect();
             let at = rng.random_range(1..=START_MOMENTS) * spacing;
             let (agent, interval) = (live.agents.get(machine).cloned(), cluster.request_every);
@@ -216,4 +219,12 @@ fn clients(cluster: &Cluster, nodes: &[Node]) -> Vec<Vec<ClientKind>> {
         clients[machine].push(ClientKind::Pod);
     }
     clients
+}
+
+fn watches(cluster: &Cluster, kind: ClientKind) -> u16 {
+    match kind {
+        ClientKind::Kubelet => cluster.kubelet_watches,
+        ClientKind::Leader | ClientKind::Pod => cluster.leader_watches,
+        _ => 1,
+    }
 }

@@ -1,7 +1,10 @@
 //! Modelled clients of the API, with the default times of client-go.
 //!
-//! A client keeps its watch and its lease on one connection. After a GOAWAY, the watch stays there
-//! until that connection ends, and the renewals move to a new one.
+//! A client keeps its watches and its lease on one connection. After a GOAWAY, the watches stay
+//! there until that connection ends, and the renewals move to a new one.
+//!
+//! A client that has lost its only connection dials once for each watch. It uses the first
+//! connection that is ready, and closes the others after their handshakes.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -39,6 +42,7 @@ type Renewing = OwnedMutexGuard<Option<Ms>>;
 pub(crate) struct Client {
     host: Host,
     kind: ClientKind,
+    watches: u16,
     /// Index into the clients of the log.
     id: usize,
     /// Locked by the connection that carries the client's watch.
@@ -46,7 +50,7 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    pub(crate) fn new(host: Host, kind: ClientKind) -> Client {
+    pub(crate) fn new(host: Host, kind: ClientKind, watches: u16) -> Client {
         let mut core = host.sim.core();
         let (id, now) = (core.log.clients.len(), core.now);
         core.log.clients.push(log::Client {
@@ -60,6 +64,7 @@ impl Client {
         Client {
             host,
             kind,
+            watches,
             id,
             watching: Arc::default(),
         }
@@ -103,27 +108,44 @@ impl Client {
     pub(crate) async fn keep_connecting(self) {
         let mut rng = self.rng();
         let lease = Arc::new(Mutex::new(None));
+        // A program that starts opens its watches one after the other.
+        let mut is_starting = true;
         loop {
             let mut renewing = lease.clone().lock_owned().await;
             let pause = rng.random_range(1..=MAX_RECONNECT_DELAY);
             sleep(Duration::from_millis(pause)).await;
             if !self.has_power() {
                 *renewing = None;
+                is_starting = true;
                 continue;
             }
             if self.kind.has_watch() {
-                let client = self.clone();
-                tokio::spawn(async move {
-                    let watch = async |session: &mut Session, index| {
-                        client.watch(session, index, renewing).await
-                    };
-                    client.connect(watch).await
-                });
+                let has_lost_watches = !is_starting && self.watching.try_lock().is_ok();
+                self.dial_for_watches(if has_lost_watches { self.watches } else { 1 }, renewing);
+                is_starting = false;
             } else {
                 let (pause, resets) = (rng.random_range(0..10_000), rng.random());
                 self.connect(async |session, _| download(session, pause, resets).await)
                     .await;
             }
+        }
+    }
+
+    /// Opens `count` connections at once, and watches on the first that is ready.
+    fn dial_for_watches(&self, count: u16, renewing: Renewing) {
+        let unclaimed = Arc::new(Mutex::new(Some(renewing)));
+        for _ in 0..count {
+            let (client, unclaimed) = (self.clone(), unclaimed.clone());
+            tokio::spawn(async move {
+                let watch = async |session: &mut Session, index| {
+                    let renewing = unclaimed.lock().await.take();
+                    match renewing {
+                        Some(renewing) => client.watch(session, index, renewing).await,
+                        None => Ok(()),
+                    }
+                };
+                client.connect(watch).await
+            });
         }
     }
 
@@ -235,9 +257,9 @@ impl Client {
         };
         let is_http2 = self.kind != ClientKind::Exec;
         let has_lease = self.kind.lease_duration().is_some();
-        let verb = match self.kind {
-            ClientKind::Quiet => Verb::QuietWatch,
-            _ => Verb::Watch,
+        let busy_watches = match self.kind {
+            ClientKind::Quiet => 0,
+            _ => self.watches,
         };
         let mut renewing = Some(renewing);
         let mut watching = None;
@@ -250,7 +272,7 @@ impl Client {
                 guard = self.watching.lock(), if watching.is_none() => {
                     watching = Some(guard);
                     self.host.sim.core().log.connections[index].has_watch = true;
-                    session.send(verb, 1).await?;
+                    session.watch(busy_watches).await?;
                 }
                 frame = session.receive() => {
                     let frame = frame?;

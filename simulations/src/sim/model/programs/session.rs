@@ -51,6 +51,15 @@ impl Session {
         Ok(self.stream.write_all(&frame).await?)
     }
 
+    /// Opens this many watches that get events. With 0, opens one quiet watch.
+    pub(crate) async fn watch(&mut self, count: u16) -> Result<(), End> {
+        let frame = Frame {
+            status: count,
+            ..Frame::ask(Verb::Watch, 1)
+        };
+        Ok(self.stream.write_all(&frame.encode()).await?)
+    }
+
     /// The next frame. Can be cancelled without loss.
     pub(crate) async fn receive(&mut self) -> Result<Frame, End> {
         let (_, content) = next_record(&mut self.stream, &mut self.read).await?;

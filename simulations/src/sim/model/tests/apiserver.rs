@@ -55,7 +55,8 @@ async fn takes(session: &mut Session, verb: Verb) -> Duration {
 fn without_etcd_only_pings_are_answered() {
     in_virtual_time(with_server(), async |sim| {
         let (mut one, mut watching) = (connected(&sim).await, connected(&sim).await);
-        watching.ask(Verb::Watch).await.expect("opened");
+        watching.watch(1).await.expect("sent");
+        while watching.receive().await.expect("opened").verb != Verb::Watch {}
         set_mode(&sim, Mode::EtcdFrozen);
         assert_eq!(takes(&mut one, Verb::Ping).await, ms(3));
         timeout(ms(20_000), one.ask(Verb::Get))

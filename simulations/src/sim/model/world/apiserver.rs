@@ -21,6 +21,9 @@ use crate::sim::model::wire::{self, Frame, Sender, ServerIdentity, Verb};
 const MIN_ANSWER_TIME: Ms = 1;
 /// Interval of events on a watch, in ms.
 const WATCH_EVENT_INTERVAL: Ms = 2_000;
+/// Interval of bookmarks on a watch, in ms (`defaultBookmarkFrequency` in k8s.io/apiserver's
+/// pkg/storage/cacher/cacher.go).
+const BOOKMARK_INTERVAL: Ms = 60_000;
 /// An apiserver closes a connection that has had no request for this long, in ms. Pings do not count.
 const IDLE_TIMEOUT: Ms = 90_000;
 
@@ -49,7 +52,8 @@ struct ServedConnection {
     /// The server has sent its handshake.
     has_spoken: bool,
     has_watch: bool,
-    has_events: bool,
+    /// The number of its watches that are not quiet.
+    busy_watches: u16,
     /// When the connection was accepted, or had its last request.
     used: Ms,
 }
@@ -76,7 +80,7 @@ impl Core {
             sender: None,
             has_spoken: false,
             has_watch: false,
-            has_events: false,
+            busy_watches: 0,
             used: self.now,
         };
         self.apiservers.served.insert(conn, served);
@@ -195,9 +199,9 @@ impl Core {
         if frame.verb != Verb::Ping {
             served.used = now;
         }
-        if matches!(frame.verb, Verb::Watch | Verb::QuietWatch) {
+        if frame.verb == Verb::Watch {
             served.has_watch = true;
-            served.has_events = frame.verb == Verb::Watch;
+            served.busy_watches = frame.status;
             self.load(addr).add_watcher(now);
         } else if frame.verb == Verb::Get {
             self.load(addr).add_work(now, REQUEST_WORK);
@@ -271,16 +275,25 @@ impl Core {
         }
     }
 
-    /// Sends an event on each watch that is not quiet, as in a busy cluster.
+    /// Sends an event on each connection whose watches are not quiet, as in a busy cluster. An
+    /// apiserver without etcd sends only bookmarks.
     pub(crate) fn send_watch_events(&mut self) {
-        let has_event = |served: &ServedConnection| {
+        let mut due = Vec::new();
+        for (conn, served) in &self.apiservers.served {
             let server = self.state.servers[&served.server];
-            served.has_events && server.mode != Mode::Hung && !server.lacks_etcd()
-        };
-        let all = self.apiservers.served.iter();
-        let watches = all.filter(|(_, served)| has_event(served));
-        for conn in watches.map(|(conn, _)| *conn).collect::<Vec<_>>() {
-            self.send(conn, 1, Piece::Data(Frame::ask(Verb::Event, 1).encode()));
+            if served.busy_watches == 0 || server.mode == Mode::Hung {
+                continue;
+            }
+            // The watches have begun at different times, so their bookmarks are evenly spread.
+            let bookmark_gap = BOOKMARK_INTERVAL.div_ceil(served.busy_watches.into());
+            if !server.lacks_etcd() {
+                due.push((*conn, Verb::Event));
+            } else if self.now % bookmark_gap < WATCH_EVENT_INTERVAL {
+                due.push((*conn, Verb::Bookmark));
+            }
+        }
+        for (conn, verb) in due {
+            self.send(conn, 1, Piece::Data(Frame::ask(verb, 1).encode()));
         }
         self.at(self.now + WATCH_EVENT_INTERVAL, WorldEvent::Watches);
     }
