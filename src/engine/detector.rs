@@ -14,7 +14,7 @@
 //! | degraded | was late in 5 of the last 10 s, including the last, without packet loss, and it is this node's turn | 4 of the last 5 s | HTTP/2 |
 //! | degraded | has given no answer to `/readyz` for 7.5 s | 29 of the last 30 s, and was ready meanwhile | HTTP/2 |
 //! | cut off | has not acknowledged a ping for 7 s | (none needed) | HTTP/2 that are silent too |
-//! | closed port | has refused its dials for 12 to 70 s | 4 of the last 5 s | HTTP/2 that are silent |
+//! | closed port | has refused its dials for 12 to 70 s | 4 of the last 5 s | HTTP/2 |
 //!
 //! The 4.5 s are the 2 s that the etcd check takes to fail, plus `ETCD_SKEW`. An eviction repeats
 //! every second while the fault lasts. New connections avoid the endpoint even earlier.
@@ -25,8 +25,9 @@
 //! applies if its `/readyz` fails, but not if it is dead.
 //!
 //! A stopping apiserver closes its port, and keeps its watches for up to a minute. If it loses etcd
-//! or hangs meanwhile, no ping or probe can show that. So its silent connections are evicted, even
-//! though most of them are merely idle.
+//! or hangs meanwhile, no ping or probe can show that. Neither can silence, because each watch
+//! still gets a bookmark once a minute, and a client may have a hundred watches. So all its HTTP/2
+//! connections are evicted, even though most of them work.
 //!
 //! HTTP/2 clients reconnect and resume their watches. Others, such as `kubectl exec`, lose their
 //! work, so they are evicted only from an endpoint that stays dead for longer than a snapshot of
@@ -69,7 +70,7 @@ const CUT_OFF_INTERVALS: u32 = 7;
 const LOST_FLOW_INTERVALS: u32 = 2;
 /// Connections without HTTP/2 are evicted after this many intervals without a timely answer.
 const SESSION_INTERVALS: u32 = 30;
-/// An apiserver's silent connections are evicted once its port has been closed for this many
+/// An apiserver's HTTP/2 connections are evicted once its port has been closed for this many
 /// seconds. Until then, a write may be waiting for a webhook, whose default timeout is 10 s.
 const CLOSED_PORT_INTERVALS: u32 = 12;
 /// A stopping apiserver ends its last connections a minute after it has closed its port. If a port
@@ -113,6 +114,33 @@ impl Interval {
     }
 }
 
+/// The dials that an endpoint has refused since it last accepted one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Refusals {
+    /// The endpoint has answered a ping after a refusal. A stopping apiserver ends the ping
+    /// connection when it closes its port, so a firewall refuses, and established connections work.
+    ByFirewall,
+    /// The number of intervals with a refusal, while there was no ping connection.
+    #[serde(untagged)]
+    Counted(u32),
+}
+
+impl Default for Refusals {
+    fn default() -> Refusals {
+        Refusals::NONE
+    }
+}
+
+impl Refusals {
+    pub(super) const NONE: Refusals = Refusals::Counted(0);
+
+    pub(super) fn count(&mut self) {
+        if let Refusals::Counted(intervals) = self {
+            *intervals = intervals.saturating_add(1);
+        }
+    }
+}
+
 /// An endpoint's recent ping outcomes, one per one-second interval.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct History {
@@ -131,10 +159,8 @@ pub struct History {
     /// connection. They make no interval late, because established connections may still work.
     #[serde(default)]
     pub(super) unanswered_dials: u32,
-    /// In how many intervals without a ping connection the endpoint has refused a dial, since it
-    /// last accepted one.
     #[serde(default)]
-    pub(super) refused_dials: u32,
+    pub(super) refused_dials: Refusals,
     /// The newest outcome; [`None`] if that interval was inconclusive.
     newest: Option<Interval>,
 }
@@ -171,11 +197,6 @@ impl History {
         self.unreachable = 0;
     }
 
-    /// Keeps refused dials from causing an eviction, until the endpoint accepts a dial again.
-    pub(super) fn ignore_refusals(&mut self) {
-        self.refused_dials = MAX_CLOSED_PORT_INTERVALS;
-    }
-
     pub(super) fn unanswered(&self) -> u32 {
         self.unanswered
     }
@@ -196,6 +217,18 @@ impl History {
 
     pub(super) fn is_slow(&self) -> bool {
         self.late_of_last(2 * FAULT_INTERVALS) >= FAULT_INTERVALS
+    }
+
+    /// Whether a stopping apiserver may be serving old watches behind a closed port. That needs a
+    /// refusal of the last dial, because otherwise a new process may already have clients.
+    fn is_draining(&self) -> bool {
+        match self.refused_dials {
+            Refusals::Counted(intervals) => {
+                (CLOSED_PORT_INTERVALS..MAX_CLOSED_PORT_INTERVALS).contains(&intervals)
+                    && self.unanswered_dials == 0
+            }
+            Refusals::ByFirewall => false,
+        }
     }
 
     fn is_sudden(&self) -> bool {
@@ -266,7 +299,7 @@ pub enum ResetReason {
     WithoutEtcd,
     Degraded,
     CutOff,
-    /// The connection may be merely idle, so this is routine in a restart of an apiserver.
+    /// The connection may still work, and this is routine in a restart of an apiserver.
     ClosedPort,
     /// The connection works, but is reset so that its client reconnects to a preferred upstream.
     Rebalanced,
@@ -392,7 +425,7 @@ pub(super) fn eviction(endpoint: &Evidence, others: &[&Evidence]) -> Option<Evic
 
     // A load balancer that closes its port can serve its connections for as long as it likes.
     let is_draining = !endpoint.is_load_balancer
-        && (CLOSED_PORT_INTERVALS..MAX_CLOSED_PORT_INTERVALS).contains(&history.refused_dials)
+        && history.is_draining()
         && references(FAULT_INTERVALS).next().is_some();
 
     let reason = if is_dead {
@@ -410,7 +443,7 @@ pub(super) fn eviction(endpoint: &Evidence, others: &[&Evidence]) -> Option<Evic
     };
     Some(Eviction {
         reason,
-        quiet_time_of_http2: if is_without_etcd || is_degraded {
+        quiet_time_of_http2: if is_without_etcd || is_degraded || is_draining {
             Duration::ZERO
         } else {
             QUIET_TIME

@@ -23,7 +23,7 @@
 
 use std::time::Duration;
 
-use super::detector::{History, Interval};
+use super::detector::{History, Interval, Refusals};
 use super::event::{PingOrder, ProbeOutcome};
 use super::policy::PING_INTERVAL;
 use super::time::{Moment, Tick};
@@ -259,7 +259,7 @@ impl Pinger {
 
     /// Whether the ping connection has ended, and the endpoint has refused dials since.
     pub(super) fn is_port_closed(&self) -> bool {
-        !self.is_connected() && self.history.refused_dials > 0
+        !self.is_connected() && self.history.refused_dials != Refusals::NONE
     }
 
     /// Whether a ping is overdue although the endpoint's kernel has acknowledged it.
@@ -313,14 +313,13 @@ impl Pinger {
             // The agent has restarted, and has no ping connection yet. The previous process found
             // the endpoint unreachable, so dial it to notice when it recovers.
             orders.push(PingOrder::Dial);
-        } else if self.connection.is_none()
-            && matches!(self.last_dial, Dial::Refused | Dial::Unanswered)
-            && step.number == 0
-        {
-            if self.last_dial == Dial::Unanswered {
-                self.history.unanswered_dials = self.history.unanswered_dials.saturating_add(1);
-            } else {
-                self.history.refused_dials = self.history.refused_dials.saturating_add(1);
+        } else if self.connection.is_none() && step.number == 0 {
+            match self.last_dial {
+                Dial::Accepted | Dial::Dropped => return orders,
+                Dial::Refused => self.history.refused_dials.count(),
+                Dial::Unanswered => {
+                    self.history.unanswered_dials = self.history.unanswered_dials.saturating_add(1);
+                }
             }
             self.last_dial = Dial::Unanswered;
             orders.push(PingOrder::Dial);
@@ -473,10 +472,8 @@ impl Pinger {
     /// Records the answer to a ping, and returns whether it arrived in time.
     pub(super) fn handle_answer(&mut self, took: Duration, was_retransmitted: bool) -> bool {
         self.history.end_silence();
-        // A stopping apiserver ends the ping connection when it closes its port. So this refusal
-        // has come from a firewall, and established connections work.
         if self.last_dial == Dial::Refused {
-            self.history.ignore_refusals();
+            self.history.refused_dials = Refusals::ByFirewall;
         }
         self.path_rtt = self.path_rtt.min(took);
         let ping = self.outstanding.take().unwrap_or_default();
@@ -558,7 +555,7 @@ impl Pinger {
         self.last_dial = dial;
         self.history.unanswered_dials = 0;
         if dial == Dial::Accepted {
-            self.history.refused_dials = 0;
+            self.history.refused_dials = Refusals::NONE;
         }
     }
 

@@ -445,7 +445,7 @@ fn log_eviction(endpoint: Endpoint, reason: ResetReason, connections: u32, is_dr
     let action = if is_dry_run {
         "connections would be evicted, but the setting `evict` is false"
     } else if is_routine {
-        "ending silent connections to a closed port"
+        "ending connections to a closed port"
     } else {
         "evicting connections"
     };

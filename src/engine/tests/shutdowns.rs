@@ -29,16 +29,16 @@ fn a_loss_of_power_is_found_at_any_time_after_the_port_has_closed() {
 }
 
 #[test]
-fn silent_connections_leave_a_closed_port_after_a_webhooks_timeout() {
+fn all_http2_connections_leave_a_closed_port_after_a_webhooks_timeout() {
     let mut node = node_with_closed_port(secs(11));
     assert_eq!(node.first_eviction(), None);
     for seconds in [2, 45] {
         node.effects.clear();
         node.run_for(secs(seconds));
         let (_, eviction) = node.evictions().last().unwrap();
-        assert!(!eviction.quiet_time_of_http2.is_zero());
+        assert!(eviction.quiet_time_of_http2.is_zero());
         assert_eq!(eviction.quiet_time_of_others, None);
-        assert!(node.engine.pod_orders.evicted.contains_key(&apiserver(1)));
+        assert!(node.engine.pod_orders.evicted[&apiserver(1)].is_zero());
     }
 
     // The apiserver has exited by now.
@@ -52,6 +52,45 @@ fn silent_connections_leave_a_closed_port_after_a_webhooks_timeout() {
     node.set(1, Server::Refusing);
     node.run_for(secs(13));
     assert!(node.first_eviction().is_some(), "at the next shutdown");
+}
+
+/// The restarted apiserver's connections work, even if this node's own dials are lost.
+#[test]
+fn the_eviction_ends_soon_after_the_port_has_opened_again() {
+    for (then, limit) in [(Server::Status(500), 1_100), (Server::DroppingDials, 2_100)] {
+        for phase in (0..1_000).step_by(100).map(Duration::from_millis) {
+            let mut node = node_with_closed_port(secs(20) + phase);
+            node.set(1, then);
+            node.run_for(Duration::from_millis(limit));
+            assert!(node.engine.pod_orders.evicted.is_empty(), "{then:?}");
+            node.effects.clear();
+            node.run_for(secs(2));
+            assert_eq!(node.first_eviction(), None, "{then:?}");
+        }
+    }
+}
+
+#[test]
+fn a_new_agent_process_still_tells_a_firewall_from_a_closed_port() {
+    for (server, evicts) in [(Server::RefusingDials, false), (Server::Refusing, true)] {
+        let mut old = Harness::new(&[1, 2]);
+        old.set(1, Server::RefusingDials);
+        if server == Server::RefusingDials {
+            old.run_for(secs(90));
+        }
+        old.handle(Event::Ping(apiserver(1), PingEvent::Closed));
+        old.run_for(secs(8));
+        let saved = serde_json::to_string(&old.engine.histories()).unwrap();
+
+        let mut new = Harness::unstarted(&[]);
+        new.set(1, server);
+        new.handle(Event::Inherited(serde_json::from_str(&saved).unwrap()));
+        new.configure(Source::Local, &[1]);
+        new.configure(Source::Service, &[1, 2]);
+        assert!(new.engine.is_own_port_closed());
+        new.run_for(secs(if evicts { 6 } else { 90 }));
+        assert_eq!(new.first_eviction().is_some(), evicts, "{server:?}");
+    }
 }
 
 #[test]
@@ -84,7 +123,7 @@ fn a_short_gap_in_a_shutdown_makes_no_apiserver_dead() {
 
 #[test]
 fn unanswered_dials_spare_busy_connections_and_at_first_sessions() {
-    let mut node = node_with_closed_port(secs(40));
+    let mut node = node_with_closed_port(secs(5));
     node.set(1, Server::DroppingDials);
     let began = node.now;
     node.run_for(secs(60));

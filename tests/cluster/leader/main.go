@@ -1,10 +1,12 @@
 // Command leader holds a Lease as a controller does: with client-go's leader election, the default times of Kubernetes' controllers,
 // and the in-cluster configuration. An informer on the same connection watches that Lease. The only argument is the Lease's name.
+// The variable WATCHES adds that many informers without events. They start over a minute, so that their bookmarks are spread.
 //
 // It prints a line for each of these events:
 //
 //	connected  the first use of a connection, with the names in the apiserver's certificate
 //	acquired   the program leads
+//	watching   all informers of WATCHES have started
 //	listed     the informer has begun to fetch all objects
 //	silent     the informer has had no event for this many seconds; repeated every second from the fifth
 //	lost       the lease is lost, and the program exits
@@ -17,6 +19,7 @@ import (
 	"net/http"
 	"net/http/httptrace"
 	"os"
+	"strconv"
 	"time"
 
 	api "k8s.io/api/coordination/v1"
@@ -36,8 +39,8 @@ func main() {
 	config := must(rest.InClusterConfig())
 	config.Wrap(func(next http.RoundTripper) http.RoundTripper { return reporter{next} })
 	// Clients with the same TLS settings share their connection.
-	source := cache.NewListWatchFromClient(coordination.NewForConfigOrDie(config).RESTClient(),
-		"leases", "default", fields.OneTermEqualSelector("metadata.name", name))
+	client := coordination.NewForConfigOrDie(config).RESTClient()
+	source := cache.NewListWatchFromClient(client, "leases", "default", fields.OneTermEqualSelector("metadata.name", name))
 	informer := cache.NewSharedInformer(source, &api.Lease{}, 0)
 
 	// As in resourcelock.NewFromKubeconfig, and in controller-runtime: a request that hangs leaves time for a second request.
@@ -55,11 +58,26 @@ func main() {
 			OnStartedLeading: func(leading context.Context) {
 				log.Print("acquired")
 				go reportSilence(informer)
+				if count := os.Getenv("WATCHES"); count != "" {
+					go addWatches(leading, client, must(strconv.Atoi(count)))
+				}
 				informer.RunWithContext(leading)
 			},
 			OnStoppedLeading: func() { log.Fatal("lost") },
 		},
 	})
+}
+
+// addWatches starts informers that select no object. The apiserver sends each of them a bookmark once a minute.
+func addWatches(ctx context.Context, client rest.Interface, count int) {
+	source := cache.NewFilteredListWatchFromClient(client, "leases", "default", func(options *meta.ListOptions) {
+		options.LabelSelector = "unused"
+	})
+	for range count {
+		go cache.NewSharedInformer(source, &api.Lease{}, 0).RunWithContext(ctx)
+		time.Sleep(time.Minute / time.Duration(count))
+	}
+	log.Print("watching")
 }
 
 // reportSilence prints the event "silent". Each renewal of the Lease should reach the informer.
@@ -87,7 +105,7 @@ func (r reporter) RoundTrip(request *http.Request) (*http.Response, error) {
 		}
 	}}
 	query := request.URL.Query()
-	// Only the informer has a selector. It gets its list either by a plain request, or as the first events of a watch.
+	// Only the Lease's informer has a field selector. It gets its list either by a plain request, or as the first events of a watch.
 	if query.Has("fieldSelector") && (!query.Has("watch") || query.Has("sendInitialEvents")) {
 		log.Print("listed")
 	}

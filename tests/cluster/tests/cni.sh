@@ -118,7 +118,7 @@ etcd-frozen() {
         'each "$control_planes" on pkill -STOP -x etcd; sleep 15; each "$control_planes" on pkill -CONT -x etcd; sleep 5'
 }
 
-# Silent connections are reset later. `maintenance harmless-stops` shows that the others stay.
+# The connections are reset some seconds later, as `maintenance harmless-stops` shows.
 shutdown() {
     cuts_nothing "The first 10 s of a graceful shutdown cut nothing" \
         'on $victim "systemctl stop kubelet; pkill -x kube-apiserver; sleep 10; pkill -KILL -x kube-apiserver || true; systemctl start kubelet"'

@@ -2,6 +2,7 @@
 # apiserver. The default is the package with all parts, or the chart with the reboots. `reset` must be the last part.
 #
 # worker-2 has no prismesh, for contrast. Each worker has three leaders in ordinary pods, and three that use the load balancer, as kubelet does.
+# One of each kind has as many watches as kube-controller-manager.
 source "$(dirname "$0")/../guides.sh"
 source "$here/pods.sh"
 
@@ -15,11 +16,17 @@ harmful_parts=()
 failed_parts=()
 
 start_both_kinds_of_leaders() {
-    local number
-    for number in 1 2 3; do
-        start_leader "$1" "leader-$1-pod-$number"
-        host_network=true start_leader "$1" "leader-$1-node-$number" KUBERNETES_SERVICE_HOST=10.88.0.10 KUBERNETES_SERVICE_PORT=6443
+    local name watches
+    for name in 1 2 big; do
+        if [[ $name == big ]]; then watches=54; fi
+        start_leader "$1" "leader-$1-pod-$name" "WATCHES=${watches-}"
+        host_network=true start_leader "$1" "leader-$1-node-$name" "WATCHES=${watches-}" KUBERNETES_SERVICE_HOST=10.88.0.10 KUBERNETES_SERVICE_PORT=6443
     done
+}
+
+have_all_watches() {
+    local log
+    for log in leader-*-big.log; do [[ $(grep -E ' (acquired|watching)$' "$log" | tail -1) == *watching ]] || return; done
 }
 
 recover() {
@@ -113,6 +120,8 @@ reboot-containers-first() {
 
 # The apiserver's last hook needs etcd. If it ends in time, the port closes at once, and the watches stay open.
 reboot-port-first() {
+    within 180 gather_leaders
+    within 90 have_all_watches
     trial "systemctl reboot: the apiserver closes its port before etcd is signalled" reboot_in_order "pkill -x kube-apiserver
         while ss -Hltn sport 6443 | grep -q .; do sleep 0.1; done
         pkill -x 'etcd|prismesh'"
@@ -193,23 +202,31 @@ harmless-stops() {
     on "$victim" systemctl start prismesh
     trial "The apiserver stops alone, with a delay of 15 s" stop_apiserver
     was_harmless "$began"
+    lacks 'reset connections of the pod ' log_since "$began"
     on "$victim" systemctl start kubelet
     recover
     set_apiserver_flags
     began=$EPOCHSECONDS
     trial "The apiserver stops alone, and serves its watches behind a closed port" stop_apiserver
-    prints 'ending silent connections' on $workers journalctl --quiet --unit prismesh --since "@$began"
     was_harmless "$began"
+    prints 'ending connections to a closed port' log_since "$began"
+    # A pod has few rounds of resets, and must keep them for real faults.
+    prints 'reset connections of the pod ' log_since "$began"
+    lacks . pods_reset_twice "$began"
     on "$victim" systemctl start kubelet
     recover
 }
 
-# was_harmless TIME: since then, the worker has logged no warning, and has reset no connection of the busy leaders in pods.
+# log_since TIME [FLAG...]: prints the worker's log of prismesh.
+log_since() { on $workers journalctl --quiet --unit prismesh --unit prismesh-root --since "@$1" "${@:2}"; }
+
+# was_harmless TIME: since then, the worker has logged no warning and no failover.
 was_harmless() {
-    local log="journalctl --quiet --unit prismesh --unit prismesh-root --since @$1"
-    lacks . on $workers "$log --priority warning"
-    lacks 'evicting connections|reset connections of the pod ' on $workers "$log"
+    lacks . log_since "$1" --priority warning
+    lacks 'evicting connections' log_since "$1"
 }
+
+pods_reset_twice() { log_since "$1" | grep -oE 'reset connections of the pod [0-9.]+' | sort | uniq --repeated; }
 
 stop_apiserver() {
     on "$victim" 'systemctl stop kubelet; pkill -x kube-apiserver'

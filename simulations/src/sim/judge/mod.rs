@@ -19,7 +19,7 @@ mod record;
 pub(crate) const PROMISES: [&str; 8] = [
     "a new connection succeeds if an apiserver is usable",
     "a leader leaves a failed apiserver within 8 s, and keeps its lease",
-    "a short fault, a shutdown and a stall of all etcds cut nothing",
+    "a short fault, a stall of all etcds and the first 10 s of a shutdown cut nothing",
     "clients do no worse than without prismesh",
     "no byte is lost, and none goes to a server outside the cluster",
     "connections go to near apiservers, and return there after a fault",

@@ -280,7 +280,7 @@ pub(super) fn is_not_cut(record: &Record<'_>, connection: &Connection, verdict: 
     };
     if client.kind.has_watch()
         && !(is_cut && has_reason_to_rebalance(record, connection, answer))
-        && !(is_cut && is_silent_in_drain(record, connection, apiserver))
+        && !(is_cut && is_late_in_drain(record, connection, apiserver))
         && trouble <= short_fault
         && history.throughout(answer.at, ended, goes_on)
     {
@@ -292,14 +292,12 @@ pub(super) fn is_not_cut(record: &Record<'_>, connection: &Connection, verdict: 
     }
 }
 
-/// Whether promise 3 allows the end of a connection because it was silent, and its apiserver had
+/// Whether promise 3 allows the end of a connection because it has HTTP/2, and its apiserver had
 /// closed its port some time before.
-fn is_silent_in_drain(record: &Record<'_>, connection: &Connection, apiserver: MachineId) -> bool {
+fn is_late_in_drain(record: &Record<'_>, connection: &Connection, apiserver: MachineId) -> bool {
     let (client, ended) = (record.client(connection), record.end_of(connection));
     let is_closed = |state: &State| !state.server(apiserver).is_port_open();
-    let is_recent = |event: &Ms| (ended.saturating_sub(SHORT_FAULT)..ended).contains(event);
     client.kind != ClientKind::Exec
-        && !client.events.iter().any(is_recent)
         && record
             .history
             .throughout(ended.saturating_sub(WEBHOOK_TIMEOUT), ended, is_closed)
