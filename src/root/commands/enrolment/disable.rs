@@ -125,20 +125,18 @@ impl Disable {
 async fn check_load_balancer_works() -> Result<()> {
     let deadline = Instant::now() + CONFIRMATION_TIME;
     while let Ok(status) = agent_status().await
-        && let Some(problem) = load_balancer_problem(&status)
+        && let Some(refusal) = refusal(&status)
     {
-        ensure!(
-            Instant::now() < deadline,
-            "the load balancer {problem}, so this node could lose the API. Repair it first, or give --force"
-        );
+        ensure!(Instant::now() < deadline, "{refusal}, or give --force");
         sleep(RECHECK_INTERVAL).await;
     }
     Ok(())
 }
 
-/// Describes each redirected address; [`None`] if one of them serves, or if there is none.
-fn load_balancer_problem(status: &Status) -> Option<String> {
-    let mut problems = Vec::new();
+/// Says why no redirected address is known to serve, and what to do; [`None`] if one of them
+/// serves, or if there is none.
+fn refusal(status: &Status) -> Option<String> {
+    let (mut faults, mut unchecked) = (Vec::new(), Vec::new());
     for redirect in status.active_redirects() {
         let address = redirect.address;
         let mut upstreams = status.upstreams.iter();
@@ -146,12 +144,25 @@ fn load_balancer_problem(status: &Status) -> Option<String> {
             Some(upstream) if upstream.is_usable() => return None,
             Some(upstream) => {
                 let state = upstream.state.as_str();
-                problems.push(format!("{address} is {state} ({})", upstream.reason));
+                faults.push(format!("{address} is {state} ({})", upstream.reason));
             }
-            None => problems.push(format!("{address} is not among the agent's endpoints")),
+            None => unchecked.push(address.to_string()),
         }
     }
-    (!problems.is_empty()).then(|| list(&problems))
+    if !unchecked.is_empty() {
+        return Some(format!(
+            "the agent does not check {}, so it cannot tell whether this node would keep the API. \
+             Add the load balancer's address to `load-balancers`",
+            list(&unchecked)
+        ));
+    }
+    if faults.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "the load balancer {}, so this node could lose the API. Repair it first",
+        list(&faults)
+    ))
 }
 
 /// Fails if `client` would lose the API without the agent: its kubeconfig names the agent's

@@ -33,3 +33,20 @@ fn removal_needs_a_load_balancer_that_answers() -> Result<()> {
         Ok(())
     })
 }
+
+#[test]
+fn removal_names_a_load_balancer_that_the_agent_does_not_check() -> Result<()> {
+    in_namespace_as_root(async {
+        let mut node = Node::new(LOAD_BALANCER).await?;
+        node.let_load_balancer_answer_probes()?;
+        node.agent = node.agent.load_balancer(12);
+        let _service = node.load().await?;
+        let _agent = node.agent.start_ready(&[11]).await?;
+        wait_for_path(LOAD_BALANCER, Path::Agent).await?;
+        let (succeeded, text) = run_prismesh(&["disable", "--before-removal"])?;
+        let expected = format!("does not check {LOAD_BALANCER}");
+        ensure!(!succeeded && text.contains(&expected), "{text}");
+        ensure!(!text.contains("Repair"), "{text}");
+        Ok(())
+    })
+}
