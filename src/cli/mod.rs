@@ -58,7 +58,7 @@ enum CliCommand {
     /// Show the other nodes.
     ///
     /// The agent of a control-plane node knows all nodes. That of a worker knows the control-plane
-    /// nodes only.
+    /// nodes only. For a live control-plane node, STATE is that of its apiserver.
     Peers(peers::Peers),
     /// Check this node's configuration, network, certificates and clients.
     ///
