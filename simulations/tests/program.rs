@@ -79,6 +79,7 @@ fn subtle_hangs_and_shutdowns_cost_leases_only_without_prismesh() {
         "shutdown-without-etcd",
         "control-plane-reboots",
         "pause-at-an-eviction",
+        "burst-of-handshakes",
     ] {
         let printed = expect(&format!("run --cluster {scenario}.yaml"), 0, &[]);
         assert!(

@@ -81,6 +81,11 @@ impl Routing {
         preferred.map(|upstream| upstream.endpoint)
     }
 
+    /// The round trip to the best upstream; [`None`] if it is unknown.
+    pub(crate) fn preferred_rtt(&self) -> Option<Duration> {
+        self.upstreams.first()?.rtt
+    }
+
     pub(crate) fn available(&self) -> impl Iterator<Item = Endpoint> {
         let available = self
             .upstreams

@@ -11,7 +11,8 @@
 //! 2. `session` reads the ClientHello. `client_hello` parses it, and `replay_buffer` keeps it.
 //!    If a redirected connection is meant for another server, `passthrough` replaces steps 3 and 4.
 //! 3. `race` dials upstreams (`dial`) and sends the ClientHello to the upstream that connects
-//!    (`attempt`). The first upstream that answers wins. `replay_budget` limits replays.
+//!    (`attempt`). The first upstream that answers wins. `replay_budget` limits replays, and
+//!    `handshake_limit` the clients that are in this step at once.
 //! 4. If no upstream is left, the client waits in `wait_queue` until an endpoint answers, and then
 //!    repeats step 3.
 //! 5. `forward` copies bytes in both directions. When the engine requests a failover, `reset` ends
@@ -35,6 +36,7 @@ use tokio_util::task::TaskTracker;
 use self::accept::HealthPing;
 use self::clients::{Clients, DRAIN_MIN_CONNECTION_AGE};
 use self::handover::ClientConnection;
+use self::handshake_limit::HandshakeLimit;
 use self::replay_budget::ReplayBudget;
 use self::state::ProxyState;
 pub(crate) use self::stats::{DialOutcome, ProxyStats, UpstreamCounts};
@@ -54,6 +56,7 @@ mod dial;
 mod events;
 pub(crate) mod forward;
 pub(crate) mod handover;
+mod handshake_limit;
 mod passthrough;
 mod race;
 mod replay_budget;
@@ -106,6 +109,7 @@ impl Proxy {
             events,
             stats: Stats::default(),
             wait_queue: WaitQueue::new(),
+            handshake_limit: HandshakeLimit::default(),
             replay_budget: ReplayBudget::default(),
             clients: Clients::new(max_connections),
             paused: Mutex::default(),

@@ -16,6 +16,7 @@ use super::clients::ConnectionPermit;
 use super::dial::Dials;
 use super::forward::{ConnectionStats, ForwardResult, PIPES, Pair};
 use super::handover::{ClientConnection, Route, Side};
+use super::handshake_limit::{MAX_PLACE_WAIT, Place};
 use super::race::{ClientContext, Race, RaceOutcome};
 use super::replay_buffer::ReplayBuffer;
 use super::stats::RejectReason;
@@ -255,7 +256,9 @@ async fn find_upstream(
 /// Tries upstreams until one answers. Whenever all have failed, queues the client for a retry.
 async fn race_and_wait(shared: &Arc<ProxyState>, mut context: ClientContext<'_>) -> Found {
     let (mut slot, mut dials) = (None, Dials::new(&*shared.net));
+    let place_deadline = Instant::now() + MAX_PLACE_WAIT;
     loop {
+        let place = wait_for_place(shared, &mut context, place_deadline).await?;
         // Queued clients are woken periodically to try again. Read the number of wake-ups before
         // dialling, so that `slot.wait` does not miss one that happens during the dials.
         let releases = shared.wait_queue.releases();
@@ -264,7 +267,7 @@ async fn race_and_wait(shared: &Arc<ProxyState>, mut context: ClientContext<'_>)
             RaceOutcome::ClientClosed | RaceOutcome::UpstreamClosed => return Err(Hangup::Close),
             RaceOutcome::UpstreamReset => return Err(Hangup::Reset),
             RaceOutcome::Handover => return Err(Hangup::Handover),
-            RaceOutcome::NoUpstreamLeft => {}
+            RaceOutcome::NoUpstreamLeft => drop(place),
         }
         // Keep the queue slot across retries, so that a full queue never rejects a client that has
         // already waited.
@@ -284,6 +287,26 @@ async fn race_and_wait(shared: &Arc<ProxyState>, mut context: ClientContext<'_>)
             () = poll_fn(|cx| dials.poll_late(cx)) => {}
             () = slot.wait(releases) => {}
         }
+    }
+}
+
+/// Waits until the client's handshake may begin. Returns [`None`] if it begins without a place:
+/// `deadline` has passed, or the client has sent no ClientHello.
+async fn wait_for_place<'s>(
+    shared: &'s ProxyState,
+    context: &mut ClientContext<'_>,
+    deadline: Instant,
+) -> Result<Option<Place<'s>>, Hangup> {
+    if !context.buffer.has_complete_hello() {
+        return Ok(None);
+    }
+    let rtt = shared.routing.borrow().preferred_rtt();
+    tokio::select! {
+        biased;
+        place = shared.handshake_limit.acquire(rtt.unwrap_or_default()) => Ok(Some(place)),
+        () = shared.clients.handover.cancelled() => Err(Hangup::Handover),
+        () = closed_by_client(context) => Err(Hangup::Close),
+        () = tokio::time::sleep_until(deadline) => Ok(None),
     }
 }
 

@@ -6,6 +6,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::clients::Clients;
 use super::handover::ClientConnection;
+use super::handshake_limit::HandshakeLimit;
 use super::replay_budget::ReplayBudget;
 use super::stats::{DialOutcome, Stats, UpstreamCounts};
 use super::wait_queue::WaitQueue;
@@ -26,6 +27,7 @@ pub(super) struct ProxyState {
     pub(super) events: mpsc::Sender<Event>,
     pub(super) stats: Stats,
     pub(super) wait_queue: Arc<WaitQueue>,
+    pub(super) handshake_limit: HandshakeLimit,
     pub(super) replay_budget: ReplayBudget,
     pub(super) clients: Arc<Clients>,
     /// On a restart, each task leaves its connection here for [`Proxy::pause`](super::Proxy::pause)

@@ -190,6 +190,15 @@ impl Fixture {
         }
     }
 
+    /// Gives the current upstreams a round trip of 100 ms, so that more handshakes run at once.
+    pub(super) fn make_distant(&self) {
+        self.routing.send_modify(|routing| {
+            for upstream in &mut Arc::make_mut(routing).upstreams {
+                upstream.rtt = Some(ms(100));
+            }
+        });
+    }
+
     /// A client that has connected and sent nothing.
     pub(super) fn client(&self) -> MemStream {
         let (near, far) = pair();

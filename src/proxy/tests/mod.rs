@@ -2,6 +2,7 @@
 
 use super::testing::*;
 
+mod bursts;
 mod events;
 mod handover;
 mod limits;

@@ -1,0 +1,124 @@
+//! Limits the TLS handshakes that this node's clients have under way at the apiservers.
+//!
+//! After a reset, client-go dials once for each watch, uses the first connection that is ready, and
+//! closes the others after their handshakes. If all nodes passed such bursts on, a leader's one
+//! handshake and its renewal would wait behind thousands that no client needs.
+//!
+//! A handshake therefore holds a *place* until an upstream has answered its ClientHello. The proxy
+//! cannot tell which handshakes are needed, but their timing is a hint. ClientHellos that follow each
+//! other closely form a *burst*, and a client needs only the first of its burst.
+//!
+//! docs/design/decisions/0024-handshake-limit.md has the alternatives and the measurements.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use crate::support::mutex::Mutex;
+
+/// A client goes on without a place after this time, because it may need each of its connections.
+/// That leaves it half of client-go's timeout for a handshake.
+pub(super) const MAX_PLACE_WAIT: Duration = Duration::from_secs(5);
+/// The places of a node that is near its apiservers.
+const MIN_PLACES: u32 = 8;
+/// The handshakes of a distant node spend most of their time in the network, where they cost
+/// nothing. So a node has one more place for this much round trip, up to `MAX_PLACES`.
+const ROUND_TRIP_PER_PLACE: Duration = Duration::from_millis(5);
+const MAX_PLACES: u32 = 32;
+/// A ClientHello begins a new burst if none has arrived for this long. client-go needs less than a
+/// millisecond for each.
+const BURST_GAP: Duration = Duration::from_millis(5);
+
+#[derive(Debug, Default)]
+pub(super) struct HandshakeLimit(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    places: u32,
+    taken: u32,
+    waiting: BTreeMap<Rank, oneshot::Sender<()>>,
+    /// The newest handshake.
+    last: Option<(Instant, Rank)>,
+}
+
+/// The order in which handshakes get a place; the lowest goes first. No two have the same rank.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    /// A single dial, and the first of each burst, go before the rest of any burst.
+    position_in_burst: u64,
+    /// Among those, the newest goes first: the client of an older one may be served already.
+    burst: Reverse<u64>,
+}
+
+/// A place, or the claim to one while [`HandshakeLimit::acquire`] waits. Dropping it gives up either.
+pub(super) struct Place<'l> {
+    limit: &'l HandshakeLimit,
+    rank: Rank,
+}
+
+impl HandshakeLimit {
+    /// Waits for a place. `rtt` is the round trip to the preferred upstream. Cancel-safe.
+    pub(super) async fn acquire(&self, rtt: Duration) -> Place<'_> {
+        let (sender, admitted) = oneshot::channel();
+        let place = {
+            let mut state = self.0.lock();
+            state.places = places(rtt);
+            let rank = state.next_rank();
+            state.waiting.insert(rank, sender);
+            state.admit();
+            Place { limit: self, rank }
+        };
+        // This cannot fail, because only `admit` and dropping `place` remove the sender.
+        let _ = admitted.await;
+        place
+    }
+}
+
+fn places(rtt: Duration) -> u32 {
+    let for_distance = rtt.as_millis() / ROUND_TRIP_PER_PLACE.as_millis();
+    let places = u32::try_from(for_distance + u128::from(MIN_PLACES));
+    places.unwrap_or(MAX_PLACES).min(MAX_PLACES)
+}
+
+impl State {
+    fn next_rank(&mut self) -> Rank {
+        let now = Instant::now();
+        let rank = match self.last {
+            Some((at, last)) if now < at + BURST_GAP => Rank {
+                position_in_burst: last.position_in_burst + 1,
+                burst: last.burst,
+            },
+            Some((_, last)) => Rank {
+                position_in_burst: 0,
+                burst: Reverse(last.burst.0 + 1),
+            },
+            None => Rank::default(),
+        };
+        self.last = Some((now, rank));
+        rank
+    }
+
+    fn admit(&mut self) {
+        while self.taken < self.places
+            && let Some((_, client)) = self.waiting.pop_first()
+        {
+            self.taken += 1;
+            // If the client has just stopped waiting, its `Place` is about to be dropped.
+            let _ = client.send(());
+        }
+    }
+}
+
+impl Drop for Place<'_> {
+    fn drop(&mut self) {
+        let mut state = self.limit.0.lock();
+        let claim = state.waiting.remove(&self.rank);
+        if claim.is_none() {
+            state.taken -= 1;
+            state.admit();
+        }
+    }
+}
