@@ -126,10 +126,11 @@ impl Balancer {
 
     pub(super) fn takes_part_in(&self, suite: Suite) -> bool {
         match self.kind {
-            // Its balancers run one after the other, so each one adds to its duration.
+            // In these two suites, the balancers run one after the other, so each adds to the duration.
             kind if suite == Suite::Overload => {
                 matches!(kind, Kind::Prismesh | Kind::PatientHaproxy | Kind::Nothing)
             }
+            kind if suite == Suite::Burst => matches!(kind, Kind::Prismesh | Kind::TunedHaproxy),
             // `Suite::Cost` saturates the cores. The frequent health checks of the tuned HAProxies
             // would then fail, and reset the measured connections.
             Kind::Haproxy | Kind::PrismeshOnItsPort => suite == Suite::Cost,

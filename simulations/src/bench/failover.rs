@@ -10,7 +10,7 @@ use futures_util::future::try_join_all;
 use lab::client::Client;
 use lab::cluster::Cluster;
 use lab::kubernetes::{CHANGING_WIDGET, WIDGETS, WRITER_HOST, keep_changing_widget};
-use lab::leaders::Leaders;
+use lab::leaders::{Leaders, Placement};
 use lab::load::{LoadGenerator, LoadOptions};
 use lab::network::{PacketFilter, exempt};
 use lab::procfs::machine_cpu;
@@ -26,7 +26,7 @@ use super::stage::Stage;
 use super::trials::{self, APISERVERS, NODES, Servers, Trial, UDP, WORKERS};
 use super::{Options, matches_any, progress};
 
-const LEADERS_PER_APISERVER: usize = 3;
+const LEADERS: Placement = Placement::Spread(3);
 const WATCHES_PER_APISERVER: usize = 5;
 const WATCHES: usize = APISERVERS.len() * WATCHES_PER_APISERVER;
 /// The most watches that are opened in order to get `WATCHES_PER_APISERVER` on each apiserver. The
@@ -185,8 +185,7 @@ impl Clients {
     ) -> Result<Clients> {
         let nodes = trial.clients.iter().map(|index| &deployment.nodes[*index]);
         let clients: Vec<_> = nodes.map(|node| &node.client).collect();
-        let leaders =
-            Leaders::start(cluster, kubernetes, name, &clients, LEADERS_PER_APISERVER).await?;
+        let leaders = Leaders::start(cluster, kubernetes, name, &clients, LEADERS).await?;
         let pods: Vec<_> = deployment
             .nodes
             .iter()
@@ -195,7 +194,7 @@ impl Clients {
         let mut leaders_in_pods = None;
         if !pods.is_empty() {
             let name = format!("{name}-in-pods");
-            let start = Leaders::start(cluster, kubernetes, &name, &pods, LEADERS_PER_APISERVER);
+            let start = Leaders::start(cluster, kubernetes, &name, &pods, LEADERS);
             leaders_in_pods = Some(start.await?);
         }
         let watchers = spread_watches(&clients).await?;

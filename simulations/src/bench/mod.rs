@@ -17,6 +17,7 @@ use self::balancer::Balancer;
 use self::results::Results;
 
 mod balancer;
+mod burst;
 mod cost;
 mod deployment;
 mod failover;
@@ -81,6 +82,8 @@ enum Suite {
     Shares,
     /// What clients notice of apiservers near or beyond their CPU quota
     Overload,
+    /// What leaders notice when clients with many watches fail over beside them
+    Burst,
 }
 
 impl Suite {
@@ -91,6 +94,7 @@ impl Suite {
             Suite::Failover => "failover",
             Suite::Shares => "shares",
             Suite::Overload => "overload",
+            Suite::Burst => "burst",
         }
     }
 }
@@ -174,6 +178,7 @@ async fn measure(options: &Options, balancers: &[Balancer], kubernetes: &Path) -
                 Suite::Overload => {
                     overload::run(options, &balancers, kubernetes, &mut results).await?;
                 }
+                Suite::Burst => burst::run(options, &balancers, kubernetes, &mut results).await?,
             }
             if results.is_empty() {
                 break;

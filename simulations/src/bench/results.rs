@@ -107,9 +107,11 @@ impl Results {
 
     /// The conditions and all figures, as Markdown.
     pub(super) fn report(&self, suite: Suite) -> String {
-        let corner = match suite {
-            Suite::Failover => "sum of all rounds; for times, median (range)",
-            _ => "median (range)",
+        let sums_counts = matches!(suite, Suite::Failover | Suite::Burst);
+        let corner = if sums_counts {
+            "sum of all rounds; for times, median (range)"
+        } else {
+            "median (range)"
         };
         let names = || self.balancers.iter().map(|(name, _)| name);
         let mut rows = vec![
@@ -124,7 +126,7 @@ impl Results {
         {
             rows.push(vec![format!("**{}**", figures[0].case)]);
             for figure in figures {
-                let is_count = suite == Suite::Failover && !figure.name.ends_with(", s");
+                let is_count = sums_counts && !figure.name.ends_with(", s");
                 let cells = names().map(|name| match figure.samples.get(name) {
                     Some(samples) if is_count => number(samples.iter().sum()),
                     Some(samples) => spread(samples.clone()),

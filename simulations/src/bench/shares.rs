@@ -9,7 +9,7 @@ use anyhow::Result;
 use lab::cluster::Cluster;
 use lab::fault::Target;
 use lab::kubernetes::{create_widget, keep_changing_widget};
-use lab::leaders::Leaders;
+use lab::leaders::{Leaders, Placement};
 use lab::status::metric;
 use lab::subnet::ADMIN_PORT;
 use lab::time::secs;
@@ -46,8 +46,9 @@ pub(super) async fn run(
         let nodes = 0..options.full_or_smoke(NODES, CONTROL_PLANES);
         let deployment = Deployment::start(balancer, &cluster, position, nodes, &[]).await?;
         let clients: Vec<_> = deployment.nodes.iter().map(|node| &node.client).collect();
-        let (name, each) = (format!("leaders-{position}"), options.leaders.into());
-        leaders.push(Leaders::start(&cluster, kubernetes, &name, &clients, each).await?);
+        let name = format!("leaders-{position}");
+        let placement = Placement::Spread(options.leaders.into());
+        leaders.push(Leaders::start(&cluster, kubernetes, &name, &clients, placement).await?);
         deployments.push(deployment);
     }
     let mut stage = Stage {

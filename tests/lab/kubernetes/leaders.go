@@ -7,6 +7,7 @@ import (
 	"maps"
 	"net"
 	"net/http"
+	"net/netip"
 	"os"
 	"runtime"
 	"slices"
@@ -35,11 +36,16 @@ const (
 	retryPeriod   = 2 * time.Second
 )
 
+var (
+	widgets    = schema.GroupVersionResource{Group: "demo.prismesh.dev", Version: "v1", Resource: "widgets"}
+	configMaps = schema.GroupVersionResource{Version: "v1", Resource: "configmaps"}
+)
+
 // maxConnections limits the search for connections that reach each API server.
 const maxConnections = 400
 
 // leaderClient has one HTTP/2 connection of its own, as a controller in a process of its own does. Its leader election and
-// its informer share that connection.
+// its informers share that connection.
 type leaderClient struct {
 	config   *rest.Config
 	http     *http.Client
@@ -47,8 +53,8 @@ type leaderClient struct {
 }
 
 // runLeaders holds leases with client-go's leader election until ctx ends. It prints a line of JSON when it holds all leases and
-// all informers have listed. It prints a line on standard error for each lost lease, failed write and relist, and whenever
-// another API server answers a leader. A lost lease is not acquired again, and its informer stops, because a controller exits then.
+// all informers have listed. It prints a line on standard error for each lost lease, failed write, late renewal and relist, and whenever
+// another API server answers a leader. A lost lease is not acquired again, and its informers stop, because a controller exits then.
 func runLeaders(ctx context.Context, args []string) error {
 	flags := flag.NewFlagSet("leaders", flag.ExitOnError)
 	name := flags.String("name", "", "the `prefix` of the names of the leases")
@@ -56,17 +62,26 @@ func runLeaders(ctx context.Context, args []string) error {
 		"ADDRESS@FILE is dialled in the network namespace of that file")
 	apiServers := flags.Int("apiservers", 3, "the number of API servers, each with a certificate of its own")
 	each := flags.Int("each", 3, "the number of leaders on each API server")
+	var only netip.Addr
+	flags.TextVar(&only, "only", netip.IPv4Unspecified(), "use only the API server with this `IP`; -each then applies to each balancer")
+	watches := flags.Int("watches", 1, "the number of informers of each leader; all but the first watch a ConfigMap, which needs a complete kube-apiserver")
 	tls := tlsFlags(flags)
 	parse(flags, args)
 
-	clients, err := spread(strings.Split(*balancers, ","), *tls, *apiServers, *each)
+	var clients []leaderClient
+	var err error
+	if only.IsUnspecified() {
+		clients, err = spread(strings.Split(*balancers, ","), *tls, *apiServers, *each)
+	} else {
+		clients, err = gather(strings.Split(*balancers, ","), *tls, only.String(), *each)
+	}
 	if err != nil {
 		return err
 	}
-	// Each client reports its lease and its first list.
-	ready := make(chan struct{}, 2*len(clients))
+	// Each client reports its lease and the first list of each informer.
+	ready := make(chan struct{}, (1+*watches)*len(clients))
 	for index, client := range clients {
-		go client.lead(ctx, fmt.Sprintf("%s-%d", *name, index), ready)
+		go client.lead(ctx, fmt.Sprintf("%s-%d", *name, index), *watches, ready)
 		// The renewals on each API server are evenly distributed over the period.
 		time.Sleep(retryPeriod / time.Duration(len(clients)))
 	}
@@ -125,6 +140,26 @@ func spread(balancers []string, tls rest.TLSClientConfig, apiServers, each int) 
 	return clients, nil
 }
 
+// gather connects through each balancer until that many of its clients have reached one API server.
+func gather(balancers []string, tls rest.TLSClientConfig, wanted string, each int) ([]leaderClient, error) {
+	var clients []leaderClient
+	for attempt := 0; len(clients) < each*len(balancers); attempt++ {
+		if attempt == maxConnections {
+			return nil, fmt.Errorf("after %d connections, only %d leaders have reached %s", attempt, len(clients), wanted)
+		}
+		client, server, err := connect(balancers[len(clients)%len(balancers)], tls)
+		if err != nil {
+			fmt.Fprintln(os.Stderr, err)
+		} else if server == wanted {
+			clients = append(clients, client)
+		} else {
+			// As in spread, the connection stays open for now.
+			defer utilnet.CloseIdleConnectionsFor(client.http.Transport)
+		}
+	}
+	return clients, nil
+}
+
 // configFor configures a client that shares its connection with no other.
 func configFor(balancer string, tls rest.TLSClientConfig) *rest.Config {
 	address, namespace, _ := strings.Cut(balancer, "@")
@@ -146,7 +181,7 @@ func configFor(balancer string, tls rest.TLSClientConfig) *rest.Config {
 	}
 }
 
-// connect opens a connection, and returns the certificate of the API server that it has reached.
+// connect opens a connection, and returns the address of the API server that it has reached.
 func connect(balancer string, tls rest.TLSClientConfig) (leaderClient, string, error) {
 	config := configFor(balancer, tls)
 	client, err := rest.HTTPClientFor(config)
@@ -161,7 +196,7 @@ func connect(balancer string, tls rest.TLSClientConfig) (leaderClient, string, e
 	if response.ProtoMajor != 2 {
 		return leaderClient{}, "", fmt.Errorf("%s answers with %s instead of HTTP/2", balancer, response.Proto)
 	}
-	return leaderClient{config, client, balancer}, string(response.TLS.PeerCertificates[0].Raw), nil
+	return leaderClient{config, client, balancer}, serverOf(response), nil
 }
 
 // enter moves the calling goroutine into the network namespace of a file, until it calls the result.
@@ -181,15 +216,19 @@ func enter(namespace string) (leave func()) {
 	}
 }
 
-func (client leaderClient) lead(ctx context.Context, name string, ready chan<- struct{}) {
+func (client leaderClient) lead(ctx context.Context, name string, watches int, ready chan<- struct{}) {
 	leases := must(coordination.NewForConfigAndClient(client.config, &http.Client{
 		Transport: &reportingTransport{next: client.http.Transport, name: name, balancer: client.balancer},
 		Timeout:   client.http.Timeout,
 	}))
-	leaderelection.RunOrDie(ctx, electionFor(reportingLock{leaseLock(name, leases)}, leaderelection.LeaderCallbacks{
+	leaderelection.RunOrDie(ctx, electionFor(&reportingLock{Interface: leaseLock(name, leases)}, leaderelection.LeaderCallbacks{
 		OnStartedLeading: func(leading context.Context) {
 			ready <- struct{}{}
-			client.inform(leading, ready)
+			// A kubelet watches each ConfigMap and Secret of its pods in this way.
+			for index := range watches - 1 {
+				go client.inform(leading, configMaps, fmt.Sprintf("metadata.name=unused-%d", index), ready)
+			}
+			client.inform(leading, widgets, "", ready)
 		},
 		OnStoppedLeading: func() { fmt.Fprintln(os.Stderr, "lost the lease", name) },
 	}))
@@ -213,19 +252,21 @@ func electionFor(lock resourcelock.Interface, callbacks leaderelection.LeaderCal
 	}
 }
 
-// inform lists and watches the widgets until ctx ends. A reflector is the part of an informer that talks to the API server.
-func (client leaderClient) inform(ctx context.Context, ready chan<- struct{}) {
+// inform lists and watches the selected objects until ctx ends. A reflector is the part of an informer that talks to the API server.
+func (client leaderClient) inform(ctx context.Context, resource schema.GroupVersionResource, fieldSelector string, ready chan<- struct{}) {
 	// A watch must not have the timeout of the leader election.
 	config := rest.CopyConfig(client.config)
 	config.Timeout = 0
-	widgets := must(dynamic.NewForConfigAndClient(config, &http.Client{Transport: client.http.Transport})).
-		Resource(schema.GroupVersionResource{Group: "demo.prismesh.dev", Version: "v1", Resource: "widgets"})
+	objects := must(dynamic.NewForConfigAndClient(config, &http.Client{Transport: client.http.Transport})).
+		Resource(resource).Namespace("default")
 	source := &cache.ListWatch{
 		ListWithContextFunc: func(ctx context.Context, options meta.ListOptions) (apiruntime.Object, error) {
-			return widgets.List(ctx, options)
+			options.FieldSelector = fieldSelector
+			return objects.List(ctx, options)
 		},
 		WatchFuncWithContext: func(ctx context.Context, options meta.ListOptions) (watch.Interface, error) {
-			return widgets.Watch(ctx, options)
+			options.FieldSelector = fieldSelector
+			return objects.Watch(ctx, options)
 		},
 	}
 	store := &reportingStore{Store: cache.NewStore(cache.MetaNamespaceKeyFunc), firstList: ready}
@@ -271,17 +312,22 @@ func serverOf(response *http.Response) string {
 	return response.TLS.PeerCertificates[0].IPAddresses[0].String()
 }
 
-// reportingLock reports each renewal that client-go returns as an error.
+// reportingLock reports each renewal that client-go returns as an error, and each that is late.
 type reportingLock struct {
 	resourcelock.Interface
+	renewed time.Time
 }
 
-func (lock reportingLock) Update(ctx context.Context, record resourcelock.LeaderElectionRecord) error {
-	err := lock.Interface.Update(ctx, record)
-	if err != nil {
+func (lock *reportingLock) Update(ctx context.Context, record resourcelock.LeaderElectionRecord) error {
+	if err := lock.Interface.Update(ctx, record); err != nil {
 		fmt.Fprintln(os.Stderr, "a write has failed:", err)
+		return err
 	}
-	return err
+	if gap := time.Since(lock.renewed); !lock.renewed.IsZero() && gap > 2*retryPeriod {
+		fmt.Fprintln(os.Stderr, "renewed after", gap.Seconds())
+	}
+	lock.renewed = time.Now()
+	return nil
 }
 
 func must[T any](value T, err error) T {

@@ -1,5 +1,5 @@
 //! Controllers that hold leases on real API servers, with client-go's leader election and its
-//! default times. Each has one HTTP/2 connection, which it shares with an informer for widgets.
+//! default times. Each has one HTTP/2 connection, which it shares with its informers for widgets.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -20,6 +20,17 @@ pub struct Incidents {
     pub failed_writes: usize,
     /// Lists of an informer after its first list.
     pub relists: usize,
+    /// The longest time in seconds between two renewals of a lease that was kept; 0 if none was late.
+    pub longest_renewal_gap: f64,
+}
+
+/// How many leaders there are, and where.
+#[derive(Clone, Copy)]
+pub enum Placement {
+    /// Each apiserver has this many, with one watch each.
+    Spread(usize),
+    /// Each client's address has `leaders`, and all use the first apiserver.
+    OnFirst { leaders: usize, watches: usize },
 }
 
 /// The leaders run until this value is dropped.
@@ -32,15 +43,14 @@ pub struct Leaders {
 }
 
 impl Leaders {
-    /// Starts `each` leader-election clients per apiserver, and waits until all hold their lease.
-    /// They use the addresses and network namespaces of `clients`. `name` is part of the names of
-    /// their leases.
+    /// Starts the leaders, and waits until all hold their lease. They use the addresses and network
+    /// namespaces of `clients`. `name` is part of the names of their leases.
     pub async fn start(
         cluster: &Cluster,
         program: &Path,
         name: &str,
         clients: &[&Client],
-        each: usize,
+        placement: Placement,
     ) -> Result<Leaders> {
         let (lab, definition) = (&cluster.lab, include_str!("../kubernetes/lease.yaml"));
         let client = cluster.client(Target::Apiserver(0), "/")?;
@@ -48,11 +58,19 @@ impl Leaders {
         let certificate = lab.client_certificate.as_ref();
         let certificate = certificate.context("leaders need real API servers")?;
         let balancers: Vec<String> = clients.iter().copied().map(dialled_by).collect();
-        let (list, apiservers) = (balancers.join(","), cluster.apiservers.len());
-        let flags =
-            format!("--name {name} --balancers {list} --apiservers {apiservers} --each {each}");
+        let flags = match placement {
+            Placement::Spread(each) => {
+                format!("--apiservers {} --each {each}", cluster.apiservers.len())
+            }
+            Placement::OnFirst { leaders, watches } => {
+                let first = cluster.addr(Target::Apiserver(0)).ip();
+                format!("--only {first} --each {leaders} --watches {watches}")
+            }
+        };
         let mut command = process::command(program);
-        command.arg("leaders").args(flags.split(' '));
+        command.args(["leaders", "--name", name]);
+        command.args(["--balancers", &balancers.join(",")]);
+        command.args(flags.split(' '));
         command.arg("--ca").arg(lab.ca.cert_file());
         command.arg("--cert").arg(&certificate.cert);
         command.arg("--key").arg(&certificate.key);
@@ -86,7 +104,10 @@ impl Leaders {
         self.process.check_running()?;
         let log = self.process.stderr();
         let count = |text| log[self.log_offset..].matches(text).count();
+        let lines = log[self.log_offset..].lines();
+        let gaps = lines.filter_map(|line| line.strip_prefix("renewed after ")?.parse().ok());
         Ok(Incidents {
+            longest_renewal_gap: gaps.fold(0.0, f64::max),
             lost_leases: count("lost the lease"),
             failed_writes: count("a write has failed"),
             relists: count("has listed again"),

@@ -1,0 +1,149 @@
+//! The suite `burst`: an apiserver hangs, and its clients with many watches dial once for each
+//! watch, while the other apiservers have little CPU.
+//!
+//! The balancers run one after the other, because the handshakes of one would delay all. The cost of
+//! a handshake depends on the machine, so the result includes it.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use lab::cluster::{Cluster, ClusterConfig};
+use lab::fault::{Fault, Target};
+use lab::kubernetes::keep_changing_widget;
+use lab::leaders::{Leaders, Placement};
+use lab::procfs;
+use lab::quota::Quota;
+use lab::time::{TIMEOUT, secs};
+use tokio::time::{Instant, sleep};
+
+use super::Options;
+use super::balancer::{Balancer, installed};
+use super::deployment::{CONTROL_PLANES, Deployment, real_cluster};
+use super::results::Results;
+use super::trials::APISERVERS;
+
+const WORKERS: u8 = 6;
+/// The nodes that have a pod.
+const WITH_POD: &[usize] = &[3, 4, 5, 6];
+/// The watches of each worker's big client.
+const WATCHES: usize = 90;
+const SAMPLE_CONNECTIONS: u32 = 200;
+const WARM_UP_SECONDS: u64 = 5;
+const FAULT_SECONDS: u64 = 20;
+
+const TRIALS: [Trial; 2] = [
+    Trial {
+        name: "the other two apiservers have 0.3 cores each",
+        cores: 0.3,
+    },
+    Trial {
+        name: "the other two apiservers have 0.2 cores each",
+        cores: 0.2,
+    },
+];
+
+struct Trial {
+    name: &'static str,
+    /// The quota of each remaining apiserver.
+    cores: f64,
+}
+
+/// Runs one round.
+pub(super) async fn run(
+    options: &Options,
+    balancers: &[Balancer],
+    kubernetes: &Path,
+    results: &mut Results,
+) -> Result<()> {
+    let selected = TRIALS.iter().filter(|trial| options.begins(trial.name));
+    for trial in selected.take(options.full_or_smoke(usize::MAX, 1)) {
+        for balancer in balancers {
+            let mut cluster = Cluster::prepare(ClusterConfig {
+                kube_apiserver: Some(installed("kube-apiserver")?),
+                ..real_cluster(&balancers[0], kubernetes)
+            })?;
+            cluster.start_servers().await?;
+            // This defines the widgets.
+            drop(keep_changing_widget(&cluster, &cluster.apiserver_addrs(), secs(1)).await?);
+            let cost = cost_of_a_connection(&mut cluster).await?;
+            let nodes = 0..CONTROL_PLANES + options.full_or_smoke(WORKERS, 1);
+            let mut deployment = Deployment::start(balancer, &cluster, 0, nodes, WITH_POD).await?;
+            let measured = trial.measure(options, &mut cluster, &deployment, kubernetes, results);
+            measured.await.context(balancer.name.clone())?;
+            let figure = ("CPU of a new connection, s", cost.as_secs_f64());
+            results.add(trial.name, balancer, [figure]);
+            deployment.check_running()?;
+        }
+    }
+    Ok(())
+}
+
+/// An apiserver's CPU time for a handshake with a trivial request.
+async fn cost_of_a_connection(cluster: &mut Cluster) -> Result<Duration> {
+    let client = cluster.client(APISERVERS[0], "/livez/ping")?;
+    let pid = cluster.process(APISERVERS[0])?.pid();
+    let before = procfs::cpu(pid)?;
+    for _ in 0..SAMPLE_CONNECTIONS {
+        client.get(TIMEOUT).await?;
+    }
+    Ok(procfs::cpu(pid)?.saturating_sub(before) / SAMPLE_CONNECTIONS)
+}
+
+impl Trial {
+    async fn measure(
+        &self,
+        options: &Options,
+        cluster: &mut Cluster,
+        deployment: &Deployment<'_>,
+        kubernetes: &Path,
+        results: &mut Results,
+    ) -> Result<()> {
+        let workers = &deployment.nodes[CONTROL_PLANES.into()..];
+        let on_nodes: Vec<_> = workers.iter().map(|node| &node.client).collect();
+        let in_pods: Vec<_> = workers.iter().flat_map(|node| &node.pod_client).collect();
+        let mut groups = Vec::new();
+        for (name, figure, clients, leaders, watches) in [
+            ("big", "big clients lost", &on_nodes, 1, WATCHES),
+            ("nodes", "leaders on nodes lost", &on_nodes, 2, 1),
+            ("pods", "leaders in pods lost", &in_pods, 2, 1),
+        ] {
+            let placement = Placement::OnFirst { leaders, watches };
+            let group = Leaders::start(cluster, kubernetes, name, clients, placement).await?;
+            groups.push((figure, group));
+        }
+        let mut quotas = Vec::new();
+        for target in &APISERVERS[1..] {
+            quotas.push(Quota::start(cluster.process(*target)?, self.cores)?);
+        }
+        deployment
+            .wait(options.full_or_smoke(WARM_UP_SECONDS, 1))
+            .await;
+        // The fault begins at a random point between two renewals.
+        sleep(secs(2).mul_f64(rand::random())).await;
+        for (_, group) in &mut groups {
+            let lost = group.incidents()?.lost_leases;
+            ensure!(
+                lost == 0,
+                "{lost} leases were lost before the fault: is the machine starved?"
+            );
+        }
+
+        let (began, cpu) = (Instant::now(), procfs::machine_cpu()?);
+        cluster.begin(Target::Apiserver(0), Fault::Suspended)?;
+        deployment
+            .wait(options.full_or_smoke(FAULT_SECONDS, 2))
+            .await;
+        results.note_busy(began, cpu)?;
+
+        let (mut figures, mut longest_gap) = (Vec::new(), 0.0);
+        for (figure, group) in &mut groups {
+            let incidents = group.incidents()?;
+            figures.push((*figure, incidents.lost_leases as f64));
+            longest_gap = incidents.longest_renewal_gap.max(longest_gap);
+        }
+        figures.push(("longest time between two renewals, s", longest_gap));
+        results.add(self.name, deployment.balancer, figures);
+        cluster.check_running()
+    }
+}
