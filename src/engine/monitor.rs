@@ -345,7 +345,9 @@ impl Monitor {
             if !context.has_answering_endpoint {
                 pause = pause.min(OUTAGE_RETRY_DELAY);
             }
-            if now < failure.last + pause {
+            // A failed probe must not delay the renewal of the ping connection until the apiserver
+            // closes it. Only a renewal can show that a firewall refuses dials while pings work.
+            if now < failure.last + pause && !self.pinger.has_expired_between(failure.last, now) {
                 return;
             }
         }

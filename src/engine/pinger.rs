@@ -386,6 +386,12 @@ impl Pinger {
         }
     }
 
+    /// Whether the ping connection has become due for renewal in this period.
+    pub(super) fn has_expired_between(&self, from: Moment, to: Moment) -> bool {
+        self.connection
+            .is_some_and(|connection| from < connection.replace_at && connection.replace_at <= to)
+    }
+
     /// Marks the ping connection for immediate replacement.
     pub(super) fn expire_connection(&mut self) {
         if let Some(connection) = &mut self.connection {

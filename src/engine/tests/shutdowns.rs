@@ -157,6 +157,27 @@ fn dials_that_failed_while_pings_were_answered_evict_nothing() {
     }
 }
 
+/// Refused probes must not delay the renewal of the ping connection until the apiserver has closed it.
+#[test]
+fn a_firewall_that_refuses_probes_first_evicts_nothing() {
+    let mut node = Harness::new(&[1, 2]);
+    for round in 0..40 {
+        node.effects.clear();
+        node.run_for(secs(100));
+        let is_connect = |effect: &Effect| matches!(effect, Effect::Ping(to, PingOrder::Connect(_)) if *to == apiserver(1));
+        let mut effects = node.effects.iter();
+        let (connected, _) = effects.rfind(|(_, effect)| is_connect(effect)).unwrap();
+        let idle_timeout = *connected + secs(90);
+        node.set(1, Server::RefusingDials);
+        node.handle(Event::ClientFailed(apiserver(1)));
+        node.run_for(idle_timeout.since(node.now));
+        node.handle(Event::Ping(apiserver(1), PingEvent::Closed));
+        node.run_for(secs(15));
+        assert_eq!(node.first_eviction(), None, "round {round}");
+        node.set(1, Server::Status(200));
+    }
+}
+
 #[test]
 fn a_probe_shows_whether_dials_failed_while_pings_were_answered() {
     for (then, is_dead) in [(Server::DroppingDials, false), (Server::Status(200), true)] {
