@@ -12,16 +12,20 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::time::Duration;
 
 use tokio::sync::oneshot;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use crate::support::mutex::Mutex;
 
 /// A client goes on without a place after this time, because it may need each of its connections.
 /// That leaves it half of client-go's timeout for a handshake.
 pub(super) const MAX_PLACE_WAIT: Duration = Duration::from_secs(5);
+/// A handshake gives its place up after this time. Its upstream may hang, as one apiserver behind a
+/// load balancer can, while other handshakes would succeed at once.
+const MAX_PLACE_HOLD: Duration = Duration::from_secs(2);
 /// The places of a node that is near its apiservers.
 const MIN_PLACES: u32 = 8;
 /// The handshakes of a distant node spend most of their time in the network, where they cost
@@ -42,9 +46,14 @@ struct State {
     waiting: BTreeMap<Rank, oneshot::Sender<()>>,
     /// The newest handshake.
     last: Option<(Instant, Rank)>,
+    /// Whether the next place goes to the highest rank instead of the lowest.
+    admits_highest: bool,
 }
 
-/// The order in which handshakes get a place; the lowest goes first. No two have the same rank.
+/// The order in which handshakes get a place. No two have the same rank.
+///
+/// Places go to the lowest and the highest rank in turn. The highest is the end of the longest
+/// burst, where a leader is if it has dialled just after a big client.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     /// A single dial, and the first of each burst, go before the rest of any burst.
@@ -102,13 +111,32 @@ impl State {
     }
 
     fn admit(&mut self) {
-        while self.taken < self.places
-            && let Some((_, client)) = self.waiting.pop_first()
-        {
+        while self.taken < self.places {
+            let next = if self.admits_highest {
+                self.waiting.pop_last()
+            } else {
+                self.waiting.pop_first()
+            };
+            let Some((_, client)) = next else {
+                return;
+            };
+            self.admits_highest = !self.admits_highest;
             self.taken += 1;
             // If the client has just stopped waiting, its `Place` is about to be dropped.
             let _ = client.send(());
         }
+    }
+}
+
+impl Place<'_> {
+    /// Runs `handshake` to its end, and gives the place up then or after `MAX_PLACE_HOLD`.
+    pub(super) async fn hold_during<T>(self, handshake: impl Future<Output = T>) -> T {
+        let mut handshake = pin!(handshake);
+        if let Ok(outcome) = timeout(MAX_PLACE_HOLD, &mut handshake).await {
+            return outcome;
+        }
+        drop(self);
+        handshake.await
     }
 }
 

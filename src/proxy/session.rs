@@ -262,12 +262,17 @@ async fn race_and_wait(shared: &Arc<ProxyState>, mut context: ClientContext<'_>)
         // Queued clients are woken periodically to try again. Read the number of wake-ups before
         // dialling, so that `slot.wait` does not miss one that happens during the dials.
         let releases = shared.wait_queue.releases();
-        match Race::new(shared, &mut context, &mut dials).run().await {
+        let race = Race::new(shared, &mut context, &mut dials).run();
+        let outcome = match place {
+            Some(place) => place.hold_during(race).await,
+            None => race.await,
+        };
+        match outcome {
             RaceOutcome::Won(winner) => return Ok(Server::Upstream(winner, context.available)),
             RaceOutcome::ClientClosed | RaceOutcome::UpstreamClosed => return Err(Hangup::Close),
             RaceOutcome::UpstreamReset => return Err(Hangup::Reset),
             RaceOutcome::Handover => return Err(Hangup::Handover),
-            RaceOutcome::NoUpstreamLeft => drop(place),
+            RaceOutcome::NoUpstreamLeft => {}
         }
         // Keep the queue slot across retries, so that a full queue never rejects a client that has
         // already waited.
@@ -291,13 +296,13 @@ async fn race_and_wait(shared: &Arc<ProxyState>, mut context: ClientContext<'_>)
 }
 
 /// Waits until the client's handshake may begin. Returns [`None`] if it begins without a place:
-/// `deadline` has passed, or the client has sent no ClientHello.
+/// `deadline` has passed, or the client has sent something that an upstream need not answer.
 async fn wait_for_place<'s>(
     shared: &'s ProxyState,
     context: &mut ClientContext<'_>,
     deadline: Instant,
 ) -> Result<Option<Place<'s>>, Hangup> {
-    if !context.buffer.has_complete_hello() {
+    if !context.buffer.is_exactly_one_hello() {
         return Ok(None);
     }
     let rtt = shared.routing.borrow().preferred_rtt();

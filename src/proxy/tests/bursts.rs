@@ -63,10 +63,37 @@ async fn a_leader_that_dials_after_a_burst_goes_first() {
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
-async fn a_leader_that_dials_early_in_a_burst_is_not_buried() {
-    let fixture = fixture(AnswersAfter(BUSY));
-    let mut clients = burst(&fixture, 150).await;
-    assert!(time_to_serve(&mut clients[20..=20]).await <= 4 * BUSY);
+async fn a_leader_that_dials_early_or_late_in_a_burst_is_not_buried() {
+    for position in [15, 140, 149] {
+        let fixture = fixture(AnswersAfter(BUSY));
+        let mut clients = burst(&fixture, 150).await;
+        let waited = time_to_serve(&mut clients[position..=position]).await;
+        assert!(waited <= 4 * BUSY, "{position}: {waited:?}");
+    }
+}
+
+/// As behind a load balancer that has sent some clients to a hung apiserver.
+#[tokio::test(crate = "lab::virtual_time")]
+async fn handshakes_that_get_no_answer_do_not_keep_their_places() {
+    let fixture = fixture(Silent);
+    let _stuck = burst(&fixture, 8).await;
+    sleep(ms(3_000)).await;
+    fixture.net.set_behaviour(1, Answers);
+    assert_eq!(time_to_serve(&mut burst(&fixture, 1).await).await, ms(0));
+}
+
+#[tokio::test(crate = "lab::virtual_time")]
+async fn a_client_hello_in_an_incomplete_record_holds_no_place() {
+    let fixture = fixture(Silent);
+    let mut unanswerable = hello();
+    unanswerable[4] += 1;
+    let mut hostile: Vec<_> = (0..40).map(|_| fixture.client()).collect();
+    for client in &mut hostile {
+        client.write_all(&unanswerable).await.expect("written");
+    }
+    sleep(ms(10)).await;
+    fixture.net.set_behaviour(1, Answers);
+    assert_eq!(time_to_serve(&mut burst(&fixture, 1).await).await, ms(0));
 }
 
 #[tokio::test(crate = "lab::virtual_time")]

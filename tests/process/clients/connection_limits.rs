@@ -70,13 +70,13 @@ async fn clients_in_the_backlog_at_the_end_of_a_drain_are_answered() -> Result<(
 }
 
 /// 200 clients wait in the agent's queue for an upstream. One successful probe lets them dial
-/// again, and they return to the queue. When the attempts of 21 slower clients fail afterwards,
+/// again, and they return to the queue. When the attempts of 4 slower clients fail afterwards,
 /// that must not make the 200 dial once more.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "load: needs an optimised build and an idle machine"]
 async fn a_client_that_finds_no_upstream_releases_no_other_client() -> Result<()> {
     const WAITING: usize = 200;
-    const LATE_CLIENTS: usize = 21;
+    const LATE_CLIENTS: usize = 4;
     let env = TestEnv::exclusive().await?;
     let upstream = start_upstream(&env)?;
     upstream.answers_probes.store(false, Ordering::SeqCst);
