@@ -34,12 +34,12 @@ const FAULT_SECONDS: u64 = 20;
 
 const TRIALS: [Trial; 2] = [
     Trial {
-        name: "the other two apiservers have 0.3 cores each",
-        cores: 0.3,
+        name: "the other two apiservers have 0.4 cores each",
+        cores: 0.4,
     },
     Trial {
-        name: "the other two apiservers have 0.2 cores each",
-        cores: 0.2,
+        name: "the other two apiservers have 0.3 cores each",
+        cores: 0.3,
     },
 ];
 
@@ -142,7 +142,12 @@ impl Trial {
             figures.push((*figure, incidents.lost_leases as f64));
             longest_gap = incidents.longest_renewal_gap.max(longest_gap);
         }
-        figures.push(("longest time between two renewals, s", longest_gap));
+        if longest_gap > 0.0 {
+            figures.push((
+                "longest time without a renewal of a kept lease, s",
+                longest_gap,
+            ));
+        }
         results.add(self.name, deployment.balancer, figures);
         cluster.check_running()
     }

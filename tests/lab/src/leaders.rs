@@ -1,5 +1,5 @@
 //! Controllers that hold leases on real API servers, with client-go's leader election and its
-//! default times. Each has one HTTP/2 connection, which it shares with its informers for widgets.
+//! default times. Each has one HTTP/2 connection, which it shares with its informers.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

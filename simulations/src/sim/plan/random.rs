@@ -36,6 +36,7 @@ pub(crate) fn plan(number: u64) -> Plan {
         listed: rng.random(),
         leaders: 12,
         pods: if rng.random_bool(0.3) { 3 } else { 0 },
+        kubelet_watches: 30,
         execs: 3,
         quiet: 6,
         downloads: 1,
