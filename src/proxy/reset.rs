@@ -38,12 +38,13 @@ pub(super) fn start(shared: &Arc<ProxyState>, endpoint: Endpoint, order: ResetOr
                 (ResetReason::Rebalanced, cause, u32::from(cause.is_some()))
             }
         };
+        connections.retain(|connection| connection.reset_reason().is_none());
         let result = ResetResult {
             endpoint,
             reason,
             cause,
             reset,
-            spared: u32::try_from(connections.len()).unwrap_or(u32::MAX) - reset,
+            spared: u32::try_from(connections.len()).unwrap_or(u32::MAX),
         };
         // Sending fails only if the engine has stopped.
         let _ = shared.events.send(Event::ResetFinished(result)).await;
@@ -75,11 +76,16 @@ async fn evict(connections: &[Arc<ConnectionStats>], eviction: Eviction, now: Mo
         u32::try_from(evicted.len()).unwrap_or(u32::MAX),
         Instant::now(),
     );
+    let mut resets = 0;
     for (turn, connection) in (0..count).zip(evicted) {
         sleep_until(begun + SPREAD * turn / count).await;
-        connection.request_reset(Some(eviction.reason));
+        // The engine repeats an eviction, so another task may have been faster.
+        if connection.reset_reason().is_none() {
+            connection.request_reset(Some(eviction.reason));
+            resets += 1;
+        }
     }
-    count
+    resets
 }
 
 /// Reduces `connections` to those that `order` selects, and resets one of them that is idle.

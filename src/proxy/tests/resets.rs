@@ -85,3 +85,19 @@ async fn resets_are_spread_and_the_client_that_sent_last_is_first() {
     assert_eq!(read_to_close(&mut idle).await.1, StreamEnd::Reset);
     assert!(begun.elapsed() > ms(0));
 }
+
+#[tokio::test(crate = "lab::virtual_time")]
+async fn overlapping_evictions_count_each_connection_once() {
+    let mut fixture = Fixture::new(&[(1, AnswersOnce)]);
+    let mut clients = Vec::new();
+    for _ in 0..4 {
+        clients.push(fixture.served_client().await.0);
+    }
+    sleep(ms(2_000)).await;
+    evict_quiet(&fixture, 1);
+    sleep(ms(20)).await;
+    evict_quiet(&fixture, 1);
+    sleep(ms(1_000)).await;
+    let (reset, spared): (Vec<_>, Vec<_>) = results(&mut fixture).into_iter().unzip();
+    assert_eq!((reset.iter().sum::<u32>(), spared), (4, vec![0, 0]));
+}
