@@ -299,6 +299,7 @@ impl Monitor {
             sources: self.entry.sources.clone(),
             rtt: self.latency.estimate(),
             own_rtt: self.latency.own_estimate(),
+            path_rtt: self.pinger.path_rtt,
             last_score: self.score.filter(|_| self.latency.is_stable()),
         }
     }

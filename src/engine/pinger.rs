@@ -164,7 +164,7 @@ pub(super) struct Pinger {
     /// The network's RTT, which is added to the time allowed for a ping. It is taken from the last
     /// TCP handshake, and any faster ping lowers it. Pings never raise it, because a slow apiserver
     /// would then get ever more time to answer.
-    path_rtt: Duration,
+    pub(super) path_rtt: Duration,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -454,8 +454,8 @@ impl Pinger {
         }
     }
 
-    /// Records what has become of a probe's dial. A failed probe delays the renewal of the ping
-    /// connection, so its dial may be the only one before the apiserver closes that connection.
+    /// Records what has become of a probe's dial. While the ping connection is open, that may
+    /// be the only dial for a minute.
     pub(super) fn handle_probe(&mut self, outcome: &ProbeOutcome) {
         match outcome {
             ProbeOutcome::DialTimedOut | ProbeOutcome::Unreachable(_) => {

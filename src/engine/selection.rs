@@ -47,6 +47,8 @@ pub struct Upstream {
     /// If the upstream does not answer a ClientHello within this time, the proxy resends the
     /// ClientHello to another upstream.
     pub first_byte_timeout: Duration,
+    /// How many handshakes the proxy has under way at once, while this upstream is the best.
+    pub handshake_places: u32,
     pub sources: Vec<Source>,
 }
 
@@ -81,9 +83,10 @@ impl Routing {
         preferred.map(|upstream| upstream.endpoint)
     }
 
-    /// The round trip to the best upstream; [`None`] if it is unknown.
-    pub(crate) fn preferred_rtt(&self) -> Option<Duration> {
-        self.upstreams.first()?.rtt
+    /// How many handshakes the proxy has under way at once.
+    pub(crate) fn handshake_places(&self) -> u32 {
+        let best = self.upstreams.first();
+        best.map_or(policy::MIN_HANDSHAKE_PLACES, |best| best.handshake_places)
     }
 
     pub(crate) fn available(&self) -> impl Iterator<Item = Endpoint> {
@@ -179,6 +182,7 @@ impl Upstream {
             || self.is_available != other.is_available
             || self.has_late_pings != other.has_late_pings
             || self.sources != other.sources
+            || self.handshake_places != other.handshake_places
             || is_apart(self.attempt_delay, other.attempt_delay)
             || is_apart(self.first_byte_timeout, other.first_byte_timeout)
             || self.rtt.is_some() != other.rtt.is_some()
@@ -282,6 +286,9 @@ pub(super) struct Candidate {
     /// The round trip as measured by this node. Timeouts are based on this instead of `rtt`, which
     /// can be too low while it rests on the figures of peers.
     pub(super) own_rtt: Option<Duration>,
+    /// The network's part of the round trip. Unlike the others, it does not rise with the
+    /// apiserver's load.
+    pub(super) path_rtt: Duration,
     /// The endpoint's score in the previous ranking; [`None`] if it had none, or while it has too
     /// few samples of its round trip.
     pub(super) last_score: Option<Score>,
@@ -357,6 +364,14 @@ fn attempt_delay(rtt: Option<Duration>) -> Duration {
         .clamp(policy::MIN_ATTEMPT_DELAY, max)
 }
 
+fn handshake_places(path_rtt: Duration) -> u32 {
+    let for_distance = path_rtt.as_millis() / policy::ROUND_TRIP_PER_PLACE.as_millis();
+    u32::try_from(for_distance)
+        .unwrap_or(u32::MAX)
+        .saturating_add(policy::MIN_HANDSHAKE_PLACES)
+        .min(policy::MAX_HANDSHAKE_PLACES)
+}
+
 fn upstream(candidate: &Candidate, group: u32, is_available: bool) -> Upstream {
     Upstream {
         endpoint: candidate.endpoint,
@@ -376,6 +391,7 @@ fn upstream(candidate: &Candidate, group: u32, is_available: bool) -> Upstream {
         first_byte_timeout: candidate
             .own_rtt
             .map_or(policy::MAX_FIRST_BYTE_TIMEOUT, first_byte_timeout),
+        handshake_places: handshake_places(candidate.path_rtt),
         sources: candidate.sources.clone(),
     }
 }
@@ -401,6 +417,7 @@ mod tests {
             sources: vec![Source::Gossip],
             rtt: rtt_ms.map(|ms| Duration::from_secs_f64(ms / 1e3)),
             own_rtt: None,
+            path_rtt: Duration::ZERO,
             last_score: None,
         }
     }

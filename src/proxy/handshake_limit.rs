@@ -26,12 +26,6 @@ pub(super) const MAX_PLACE_WAIT: Duration = Duration::from_secs(5);
 /// A handshake gives its place up after this time. Its upstream may hang, as one apiserver behind a
 /// load balancer can, while other handshakes would succeed at once.
 const MAX_PLACE_HOLD: Duration = Duration::from_secs(2);
-/// The places of a node that is near its apiservers.
-const MIN_PLACES: u32 = 8;
-/// The handshakes of a distant node spend most of their time in the network, where they cost
-/// nothing. So a node has one more place for this much round trip, up to `MAX_PLACES`.
-const ROUND_TRIP_PER_PLACE: Duration = Duration::from_millis(5);
-const MAX_PLACES: u32 = 32;
 /// A ClientHello begins a new burst if none has arrived for this long. client-go needs less than a
 /// millisecond for each.
 const BURST_GAP: Duration = Duration::from_millis(5);
@@ -69,12 +63,12 @@ pub(super) struct Place<'l> {
 }
 
 impl HandshakeLimit {
-    /// Waits for a place. `rtt` is the round trip to the preferred upstream. Cancel-safe.
-    pub(super) async fn acquire(&self, rtt: Duration) -> Place<'_> {
+    /// Waits for one of the node's `places`. Cancel-safe.
+    pub(super) async fn acquire(&self, places: u32) -> Place<'_> {
         let (sender, admitted) = oneshot::channel();
         let place = {
             let mut state = self.0.lock();
-            state.places = places(rtt);
+            state.places = places;
             let rank = state.next_rank();
             state.waiting.insert(rank, sender);
             state.admit();
@@ -84,12 +78,6 @@ impl HandshakeLimit {
         let _ = admitted.await;
         place
     }
-}
-
-fn places(rtt: Duration) -> u32 {
-    let for_distance = rtt.as_millis() / ROUND_TRIP_PER_PLACE.as_millis();
-    let places = u32::try_from(for_distance + u128::from(MIN_PLACES));
-    places.unwrap_or(MAX_PLACES).min(MAX_PLACES)
 }
 
 impl State {

@@ -305,10 +305,10 @@ async fn wait_for_place<'s>(
     if !context.buffer.is_exactly_one_hello() {
         return Ok(None);
     }
-    let rtt = shared.routing.borrow().preferred_rtt();
+    let places = shared.routing.borrow().handshake_places();
     tokio::select! {
         biased;
-        place = shared.handshake_limit.acquire(rtt.unwrap_or_default()) => Ok(Some(place)),
+        place = shared.handshake_limit.acquire(places) => Ok(Some(place)),
         () = shared.clients.handover.cancelled() => Err(Hangup::Handover),
         () = closed_by_client(context) => Err(Hangup::Close),
         () = tokio::time::sleep_until(deadline) => Ok(None),

@@ -121,6 +121,7 @@ pub(super) fn ranked(upstreams: &[(u16, HealthState)]) -> Arc<Routing> {
         attempt_delay: ATTEMPT_DELAY,
         dial_timeout: policy::DIAL_TIMEOUT,
         first_byte_timeout: FIRST_BYTE_TIMEOUT,
+        handshake_places: policy::MIN_HANDSHAKE_PLACES,
         sources: vec![Source::Static],
     };
     Arc::new(Routing {
@@ -190,11 +191,11 @@ impl Fixture {
         }
     }
 
-    /// Gives the current upstreams a round trip of 100 ms, so that more handshakes run at once.
+    /// Lets as many handshakes run at once as on a node that is far from the current upstreams.
     pub(super) fn make_distant(&self) {
         self.routing.send_modify(|routing| {
             for upstream in &mut Arc::make_mut(routing).upstreams {
-                upstream.rtt = Some(ms(100));
+                upstream.handshake_places = policy::MAX_HANDSHAKE_PLACES;
             }
         });
     }
