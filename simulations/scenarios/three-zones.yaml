@@ -28,7 +28,7 @@ cluster:
   # Controllers that hold a lease: on the nodes, and in pods.
   leaders: 9
   pods: 3
-  # The watches on the connection of each kubelet and of each leader. A busy kubelet has 100, and kube-controller-manager 55.
+  # The watches on the connection of each kubelet and of each leader, 1 to 1000. A busy kubelet has 100, and kube-controller-manager 55.
   kubelet-watches: 1
   leader-watches: 1
   # Streams of `kubectl exec`, watches without events, and clients that read large answers slowly.
