@@ -206,6 +206,7 @@ harmless-stops() {
     on "$victim" systemctl start kubelet
     recover
     set_apiserver_flags
+    start_pod_with_many_connections
     began=$EPOCHSECONDS
     trial "The apiserver stops alone, and serves its watches behind a closed port" stop_apiserver
     was_harmless "$began"
@@ -215,6 +216,17 @@ harmless-stops() {
     lacks . pods_reset_twice "$began"
     on "$victim" systemctl start kubelet
     recover
+}
+
+# Each connection watches the Lease of one node, so they fall silent at different times.
+start_pod_with_many_connections() {
+    local account=/var/run/secrets/kubernetes.io/serviceaccount
+    local url='https://10.96.0.1/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases?watch=true&fieldSelector=metadata.name'
+    start_pod $workers watches role=client "for node in $protected $unprotected; do for copy in {1..6}; do
+        curl --silent --no-buffer --cacert $account/ca.crt --oauth2-bearer \$(<$account/token) '$url'=\$node >>/shared/watches.log &
+        done; done; sleep infinity"
+    within 120 prints '^30$' grep -c ADDED watches.log
+    within 60 covers_all_pods $workers
 }
 
 # log_since TIME [FLAG...]: prints the worker's log of prismesh.
