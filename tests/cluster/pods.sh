@@ -214,7 +214,7 @@ end_starvation() {
 # CoreDNS and traefik reach the API by its ClusterIP. The annotation makes traefik use the new ClusterIP, so the node's kube-proxy must
 # reach the API too.
 new_service_answers() {
-    local name=new-$1-$RANDOM began elapsed stage=resolve
+    local name=new-$1-$SRANDOM began elapsed stage=resolve
     quietly kubectl create -f - <<-EOF || return
 		apiVersion: v1
 		kind: Service

@@ -4,7 +4,7 @@
 
 # start_static_pod MACHINE COMMANDS: adds a static pod, runs the commands, and saves the milliseconds until the pod runs.
 start_static_pod() {
-    local name=pod-$1-$RANDOM
+    local name=pod-$1-$SRANDOM
     kubectl run $name --image shell:1 --overrides '{"spec": {"hostNetwork": true}}' --dry-run=client -o json \
         --command -- sh -c "touch /shared/$name; exec sleep infinity" | on "$1" "
         cat >/etc/kubernetes/manifests/$name.json

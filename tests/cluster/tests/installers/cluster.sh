@@ -96,7 +96,7 @@ start_local_proxy() {
 # start_kubelet MACHINE "ARGUMENTS" [PREFIX...]: an idle process with kubelet's name. The prefix has options of systemd-run, or a command.
 start_kubelet() {
     on "$1" 'test -e /opt/kubelet || cp /bin/dash /opt/kubelet'
-    start_unit "$1" "part-kubelet-$RANDOM" "${@:3}" "/opt/kubelet -c 'sleep infinity; exit' $2"
+    start_unit "$1" "part-kubelet-$SRANDOM" "${@:3}" "/opt/kubelet -c 'sleep infinity; exit' $2"
     within 30 on "$1" pgrep --full "'^/opt/kubelet .*$2'"
 }
 
