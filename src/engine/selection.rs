@@ -47,7 +47,7 @@ pub struct Upstream {
     /// If the upstream does not answer a ClientHello within this time, the proxy resends the
     /// ClientHello to another upstream.
     pub first_byte_timeout: Duration,
-    /// How many handshakes the proxy has under way at once, while this upstream is the best.
+    /// The proxy's places for the handshakes of bursts, while this upstream is the best.
     pub handshake_places: u32,
     pub sources: Vec<Source>,
 }
@@ -83,7 +83,7 @@ impl Routing {
         preferred.map(|upstream| upstream.endpoint)
     }
 
-    /// How many handshakes the proxy has under way at once.
+    /// How many places the proxy has for the handshakes of bursts.
     pub(crate) fn handshake_places(&self) -> u32 {
         let best = self.upstreams.first();
         best.map_or(policy::MIN_HANDSHAKE_PLACES, |best| best.handshake_places)

@@ -4,9 +4,10 @@
 //! closes the others after their handshakes. If all nodes passed such bursts on, a leader's one
 //! handshake and its renewal would wait behind thousands that no client needs.
 //!
-//! A handshake therefore holds a *place* until an upstream has answered its ClientHello. The proxy
-//! cannot tell which handshakes are needed, but their timing is a hint. ClientHellos that follow each
-//! other closely form a *burst*, and a client needs only the first of its burst.
+//! The proxy cannot tell which handshakes are needed, but their timing is a hint. ClientHellos that
+//! follow each other closely form a *burst*, and a client needs only the first of its burst. The first
+//! few of each burst are therefore *exempt*, which includes all single dials. Each later one holds a
+//! *place* until an upstream has answered it.
 //!
 //! docs/design/decisions/0024-handshake-limit.md has the alternatives and the measurements.
 
@@ -29,6 +30,10 @@ const MAX_PLACE_HOLD: Duration = Duration::from_secs(2);
 /// A ClientHello begins a new burst if none has arrived for this long. client-go needs less than a
 /// millisecond for each.
 const BURST_GAP: Duration = Duration::from_millis(5);
+/// So many ClientHellos at the start of each burst are exempt. One would not be enough, because
+/// independent clients form short bursts by chance: at 120 dials a second, 45% are not the first of
+/// their burst, but only 4% are beyond the fourth.
+const EXEMPT_PER_BURST: u64 = 4;
 
 #[derive(Debug, Default)]
 pub(super) struct HandshakeLimit(Mutex<State>);
@@ -42,6 +47,7 @@ struct State {
     last: Option<(Instant, Rank)>,
     /// Whether the next place goes to the highest rank instead of the lowest.
     admits_highest: bool,
+    waits: u64,
 }
 
 /// The order in which handshakes get a place. No two have the same rank.
@@ -49,8 +55,9 @@ struct State {
 /// Places go to the lowest and the highest rank in turn. The highest is the end of the longest
 /// burst, where a leader is if it has dialled just after a big client.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-struct Rank {
-    /// A single dial, and the first of each burst, go before the rest of any burst.
+pub(super) struct Rank {
+    /// The start of each burst goes before the middle of any, so a leader that dials early in one
+    /// burst does not wait for the whole of another.
     position_in_burst: u64,
     /// Among those, the newest goes first: the client of an older one may be served already.
     burst: Reverse<u64>,
@@ -63,20 +70,34 @@ pub(super) struct Place<'l> {
 }
 
 impl HandshakeLimit {
-    /// Waits for one of the node's `places`. Cancel-safe.
-    pub(super) async fn acquire(&self, places: u32) -> Place<'_> {
+    /// Ranks a ClientHello that has just arrived. Returns [`None`] if it is exempt.
+    pub(super) fn rank_arrival(&self) -> Option<Rank> {
+        let rank = self.0.lock().next_rank();
+        (rank.position_in_burst >= EXEMPT_PER_BURST).then_some(rank)
+    }
+
+    /// Waits for one of the node's `places`. A rank can have only one [`Place`] at a time.
+    /// Cancel-safe.
+    pub(super) async fn acquire(&self, rank: Rank, places: u32) -> Place<'_> {
         let (sender, admitted) = oneshot::channel();
         let place = {
             let mut state = self.0.lock();
             state.places = places;
-            let rank = state.next_rank();
             state.waiting.insert(rank, sender);
             state.admit();
+            if state.waiting.contains_key(&rank) {
+                state.waits += 1;
+            }
             Place { limit: self, rank }
         };
         // This cannot fail, because only `admit` and dropping `place` remove the sender.
         let _ = admitted.await;
         place
+    }
+
+    /// How often [`acquire`](Self::acquire) has found no free place.
+    pub(super) fn waits(&self) -> u64 {
+        self.0.lock().waits
     }
 }
 

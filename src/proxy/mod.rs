@@ -12,7 +12,7 @@
 //!    If a redirected connection is meant for another server, `passthrough` replaces steps 3 and 4.
 //! 3. `race` dials upstreams (`dial`) and sends the ClientHello to the upstream that connects
 //!    (`attempt`). The first upstream that answers wins. `replay_budget` limits replays, and
-//!    `handshake_limit` the clients that are in this step at once.
+//!    `handshake_limit` the clients of a burst that are in this step at once.
 //! 4. If no upstream is left, the client waits in `wait_queue` until an endpoint answers, and then
 //!    repeats step 3.
 //! 5. `forward` copies bytes in both directions. When the engine requests a failover, `reset` ends
@@ -248,6 +248,7 @@ impl Proxy {
         counts.clients = self.shared.clients.open();
         counts.passthrough_open = self.shared.clients.passthrough();
         counts.clients_waiting = self.shared.wait_queue.len();
+        counts.handshake_waits = self.shared.handshake_limit.waits();
         for (endpoint, totals) in self.shared.clients.totals() {
             let upstream = counts.upstreams.entry(endpoint).or_default();
             upstream.open = totals.open;

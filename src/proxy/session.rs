@@ -16,7 +16,7 @@ use super::clients::ConnectionPermit;
 use super::dial::Dials;
 use super::forward::{ConnectionStats, ForwardResult, PIPES, Pair};
 use super::handover::{ClientConnection, Route, Side};
-use super::handshake_limit::{MAX_PLACE_WAIT, Place};
+use super::handshake_limit::{MAX_PLACE_WAIT, Place, Rank};
 use super::race::{ClientContext, Race, RaceOutcome};
 use super::replay_buffer::ReplayBuffer;
 use super::stats::RejectReason;
@@ -257,8 +257,19 @@ async fn find_upstream(
 async fn race_and_wait(shared: &Arc<ProxyState>, mut context: ClientContext<'_>) -> Found {
     let (mut slot, mut dials) = (None, Dials::new(&*shared.net));
     let place_deadline = Instant::now() + MAX_PLACE_WAIT;
+    // A client keeps its rank across retries. Otherwise single dials that leave the wait queue
+    // together would form a burst.
+    let rank = if context.buffer.is_exactly_one_hello() {
+        shared.handshake_limit.rank_arrival()
+    } else {
+        // An upstream need not answer these bytes, so they must not hold a place.
+        None
+    };
     loop {
-        let place = wait_for_place(shared, &mut context, place_deadline).await?;
+        let place = match rank {
+            Some(rank) => wait_for_place(shared, &mut context, rank, place_deadline).await?,
+            None => None,
+        };
         // Queued clients are woken periodically to try again. Read the number of wake-ups before
         // dialling, so that `slot.wait` does not miss one that happens during the dials.
         let releases = shared.wait_queue.releases();
@@ -295,21 +306,23 @@ async fn race_and_wait(shared: &Arc<ProxyState>, mut context: ClientContext<'_>)
     }
 }
 
-/// Waits until the client's handshake may begin. Returns [`None`] if it begins without a place:
-/// `deadline` has passed, or the client has sent something that an upstream need not answer.
+/// Waits until the client's handshake may begin. Returns [`None`] if it begins without a place,
+/// because `deadline` has passed.
 async fn wait_for_place<'s>(
     shared: &'s ProxyState,
     context: &mut ClientContext<'_>,
+    rank: Rank,
     deadline: Instant,
 ) -> Result<Option<Place<'s>>, Hangup> {
-    if !context.buffer.is_exactly_one_hello() {
+    if deadline <= Instant::now() {
         return Ok(None);
     }
     let places = shared.routing.borrow().handshake_places();
     tokio::select! {
         biased;
-        place = shared.handshake_limit.acquire(places) => Ok(Some(place)),
+        // A handover frees all places, so it must come first, or each waiting client would dial.
         () = shared.clients.handover.cancelled() => Err(Hangup::Handover),
+        place = shared.handshake_limit.acquire(rank, places) => Ok(Some(place)),
         () = closed_by_client(context) => Err(Hangup::Close),
         () = tokio::time::sleep_until(deadline) => Ok(None),
     }

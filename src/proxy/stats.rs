@@ -71,6 +71,9 @@ pub(crate) struct ProxyStats {
     pub client_waits: u64,
     /// Clients currently queued because no upstream answers.
     pub clients_waiting: u32,
+    /// How often a handshake had to wait for a place. One client can count again after a wait in the
+    /// queue.
+    pub handshake_waits: u64,
     /// ClientHellos resent to another upstream because the previous one did not answer in time.
     pub replays: u64,
     /// Dials to the original destination of a redirected connection not meant for this cluster.
@@ -110,6 +113,8 @@ impl ProxyStats {
         );
         let help = "How often clients had to wait because no apiserver answered";
         metrics.counter("prismesh_client_waits_total", help, self.client_waits);
+        let help = "Handshakes of a burst that had to wait because too many others were under way";
+        metrics.counter("prismesh_handshake_waits_total", help, self.handshake_waits);
         let rejections = RejectReason::ALL.map(|reason| {
             (
                 [reason.as_str().to_owned()],
@@ -156,7 +161,7 @@ pub(super) struct Stats {
 }
 
 impl Stats {
-    /// The counters, without the gauges and without forwarded bytes.
+    /// The counters, without the gauges, the waits of handshakes and the forwarded bytes.
     /// [`Proxy::stats`](super::Proxy::stats) adds those.
     pub(super) fn snapshot(&self) -> ProxyStats {
         self.counts.lock().clone()

@@ -1,17 +1,22 @@
-//! Tests of bursts of handshakes, as a client with many watches causes them after a reset.
+//! Tests of bursts of handshakes, as a client with many watches causes them after a reset, and of
+//! the steady traffic that the limit on such bursts must not delay.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::time::{Instant, sleep};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::Behaviour::{Answers, AnswersAfter, DropsPackets, Echoes, Refuses, Silent};
+use super::Behaviour::{Answers, AnswersAfter, DropsPackets, Echoes, Refuses, RoundRobin, Silent};
 use super::handover::restart;
 use super::*;
 use crate::protection::redirect::CLIENT_WAIT_TIMEOUT;
 
 /// How long a busy apiserver takes to answer a ClientHello.
 const BUSY: Duration = Duration::from_millis(400);
+/// How many handshakes of a burst may reach a busy apiserver at once.
+const FEW: RangeInclusive<usize> = 4..=12;
 
 fn fixture(behaviour: Behaviour) -> Fixture {
     Fixture::with_limits(&[(1, behaviour)], 10_000, 10_000)
@@ -25,6 +30,15 @@ async fn burst(fixture: &Fixture, count: usize) -> Vec<MemStream> {
     clients
 }
 
+async fn single_dials(fixture: &Fixture, count: usize) -> Vec<MemStream> {
+    let mut clients = Vec::new();
+    for _ in 0..count {
+        clients.push(fixture.client_with_hello().await);
+        sleep(ms(20)).await;
+    }
+    clients
+}
+
 /// The time from now until all these clients have an answer.
 async fn time_to_serve(clients: &mut [MemStream]) -> Duration {
     let begun = Instant::now();
@@ -34,16 +48,105 @@ async fn time_to_serve(clients: &mut [MemStream]) -> Duration {
     begun.elapsed()
 }
 
+/// Lets clients arrive independently of each other for 12 s. Returns the share of them that have no
+/// answer after 2.5 s, and give up.
+async fn failed_share_of_stream(fixture: &Fixture, per_second: f64) -> f64 {
+    let (mut clients, begun) = (JoinSet::new(), Instant::now());
+    let mut arrival = begun;
+    while arrival < begun + ms(12_000) {
+        // The gaps of a Poisson process are distributed exponentially.
+        arrival += Duration::from_secs_f64(-(1.0 - rand::random::<f64>()).ln() / per_second);
+        sleep_until(arrival).await;
+        let mut client = fixture.client_with_hello().await;
+        clients.spawn(async move { timeout(ms(2_500), read_answer(&mut client)).await });
+    }
+    let answers = clients.join_all().await;
+    let failed = answers.iter().filter(|answer| !matches!(answer, Ok(Ok(_))));
+    failed.count() as f64 / answers.len() as f64
+}
+
+#[tokio::test(crate = "lab::virtual_time")]
+async fn a_steady_stream_of_slow_handshakes_loses_no_client() {
+    for (handshake, per_second) in [(200, 60.0), (200, 120.0), (450, 30.0), (1_500, 50.0)] {
+        let fixture = fixture(AnswersAfter(ms(handshake)));
+        let failed = failed_share_of_stream(&fixture, per_second).await;
+        assert_eq!(failed, 0.0, "{handshake} ms, {per_second} a second");
+    }
+}
+
+#[tokio::test(crate = "lab::virtual_time")]
+async fn a_steady_stream_on_a_distant_node_loses_no_client() {
+    let fixture = fixture(AnswersAfter(ms(600)));
+    fixture.make_distant();
+    assert_eq!(failed_share_of_stream(&fixture, 140.0).await, 0.0);
+}
+
+#[tokio::test(crate = "lab::virtual_time")]
+async fn a_hung_backend_of_a_load_balancer_fails_only_its_own_clients() {
+    let fixture = fixture(RoundRobin(&[Answers, Answers, Silent]));
+    let failed = failed_share_of_stream(&fixture, 40.0).await;
+    assert!(failed < 0.34, "{failed}");
+}
+
+#[tokio::test(crate = "lab::virtual_time")]
+async fn a_small_group_does_not_wait_for_an_earlier_burst() {
+    let fixture = fixture(AnswersAfter(BUSY));
+    let _kubelet = burst(&fixture, 150).await;
+    sleep(ms(20)).await;
+    assert_eq!(time_to_serve(&mut burst(&fixture, 3).await).await, BUSY);
+}
+
+#[tokio::test(crate = "lab::virtual_time")]
+async fn single_dials_that_get_no_answer_do_not_delay_a_burst() {
+    let fixture = fixture(Silent);
+    let _stuck = single_dials(&fixture, 40).await;
+    fixture.net.set_behaviour(1, Answers);
+    assert_eq!(time_to_serve(&mut burst(&fixture, 90).await).await, ms(0));
+}
+
+#[tokio::test(crate = "lab::virtual_time")]
+async fn single_dials_that_leave_the_wait_queue_together_are_no_burst() {
+    let fixture = fixture(Refuses);
+    let mut clients = single_dials(&fixture, 90).await;
+    fixture.net.set_behaviour(1, AnswersAfter(BUSY));
+    fixture.proxy.release_clients();
+    assert!(time_to_serve(&mut clients).await <= BUSY + ms(50));
+}
+
+#[tokio::test(crate = "lab::virtual_time")]
+async fn a_burst_that_leaves_the_wait_queue_is_still_limited() {
+    let fixture = fixture(Refuses);
+    let _clients = burst(&fixture, 90).await;
+    sleep(ms(1_000)).await;
+    let refused = fixture.net.dials().len();
+    fixture.net.set_behaviour(1, AnswersAfter(BUSY));
+    fixture.proxy.release_clients();
+    sleep(BUSY / 2).await;
+    assert!(FEW.contains(&(fixture.net.dials().len() - refused)));
+}
+
 #[tokio::test(crate = "lab::virtual_time")]
 async fn a_burst_reaches_a_busy_apiserver_a_few_at_a_time() {
     let fixture = fixture(AnswersAfter(BUSY));
     let mut clients = burst(&fixture, 90).await;
     sleep(BUSY / 2).await;
     let at_once = fixture.net.dials().len();
-    assert!((4..=10).contains(&at_once), "{at_once}");
+    assert!(FEW.contains(&at_once), "{at_once}");
     sleep(BUSY).await;
-    assert_eq!(fixture.net.dials().len(), 2 * at_once);
+    let next = fixture.net.dials().len() - at_once;
+    assert!(FEW.contains(&next), "{next}");
     time_to_serve(&mut clients).await;
+}
+
+#[tokio::test(crate = "lab::virtual_time")]
+async fn each_handshake_that_has_to_wait_is_counted_once() {
+    let fixture = fixture(AnswersAfter(BUSY));
+    let mut clients = burst(&fixture, 300).await;
+    sleep(BUSY / 2).await;
+    let waiting = (clients.len() - fixture.net.dials().len()) as u64;
+    assert_eq!(fixture.proxy.stats().handshake_waits, waiting);
+    time_to_serve(&mut clients).await;
+    assert_eq!(fixture.proxy.stats().handshake_waits, waiting);
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
@@ -72,14 +175,23 @@ async fn a_leader_that_dials_early_or_late_in_a_burst_is_not_buried() {
     }
 }
 
+#[tokio::test(crate = "lab::virtual_time")]
+async fn a_leader_that_dials_early_in_a_second_burst_is_not_buried() {
+    let fixture = fixture(AnswersAfter(BUSY));
+    let _kubelet = burst(&fixture, 150).await;
+    sleep(ms(20)).await;
+    let mut clients = burst(&fixture, 150).await;
+    assert!(time_to_serve(&mut clients[8..=8]).await <= 4 * BUSY);
+}
+
 /// As behind a load balancer that has sent some clients to a hung apiserver.
 #[tokio::test(crate = "lab::virtual_time")]
 async fn handshakes_that_get_no_answer_do_not_keep_their_places() {
     let fixture = fixture(Silent);
-    let _stuck = burst(&fixture, 8).await;
+    let _stuck = burst(&fixture, *FEW.end()).await;
     sleep(ms(3_000)).await;
     fixture.net.set_behaviour(1, Answers);
-    assert_eq!(time_to_serve(&mut burst(&fixture, 1).await).await, ms(0));
+    assert_eq!(time_to_serve(&mut burst(&fixture, 90).await).await, ms(0));
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
@@ -93,7 +205,7 @@ async fn a_client_hello_in_an_incomplete_record_holds_no_place() {
     }
     sleep(ms(10)).await;
     fixture.net.set_behaviour(1, Answers);
-    assert_eq!(time_to_serve(&mut burst(&fixture, 1).await).await, ms(0));
+    assert_eq!(time_to_serve(&mut burst(&fixture, 90).await).await, ms(0));
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
@@ -146,8 +258,15 @@ async fn clients_that_close_while_they_wait_cost_no_handshake() {
 async fn a_handover_takes_the_waiting_clients_along() {
     let old = fixture(Silent);
     let mut clients = burst(&old, 90).await;
+    sleep(ms(10)).await;
+    let dialled = old.net.dials().len();
     let _new = restart(&old).await;
     assert!(time_to_serve(&mut clients).await <= ms(50));
+    assert_eq!(
+        old.net.dials().len(),
+        dialled,
+        "the old proxy dials no more"
+    );
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
@@ -176,7 +295,7 @@ async fn clients_in_the_wait_queue_hold_no_place() {
     sleep(ms(10)).await;
     assert_eq!(fixture.clients_waiting(), 90);
     fixture.net.set_behaviour(1, Answers);
-    assert_eq!(time_to_serve(&mut burst(&fixture, 1).await).await, ms(0));
+    assert_eq!(time_to_serve(&mut burst(&fixture, 90).await).await, ms(0));
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
