@@ -189,6 +189,21 @@ lasts: 20s"
 }
 
 #[test]
+fn a_session_does_not_count_as_a_watch() {
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    let plan = "
+cluster: {nodes: [{control-plane: true, count: 3}], execs: 3, request-every: 0}
+steps: [{at: 10s, lasts: 20s, apiserver: {of: cp-1, mode: hung}}]
+lasts: 35s";
+    std::fs::write(&file, plan).expect("written");
+    let printed = expect(&format!("run --cluster {}", file.path().display()), 0, &[]);
+    let whole_seconds = row(&printed.replace('.', " ."), "longest silence of a watch");
+    assert!(matches!(whole_seconds[..], [(..=10), (20..)]), "{printed}");
+    let open: usize = row(&printed, "open watches by apiserver")[..3].iter().sum();
+    assert_eq!(open, 3, "one for each kubelet: {printed}");
+}
+
+#[test]
 fn the_page_shows_a_run_that_depends_only_on_its_seed() {
     let folder = tempfile::tempdir().expect("a directory");
     let [plan, page] = ["plan.yaml", "page.html"].map(|name| folder.path().join(name));

@@ -84,11 +84,9 @@ impl Histogram {
 
 impl Figures {
     pub(crate) fn of(record: &Record<'_>) -> Figures {
-        let watchers = record
-            .log
-            .clients
-            .iter()
-            .filter(|client| client.kind.has_watch() && client.kind != ClientKind::Quiet);
+        let watchers = record.log.clients.iter().filter(|client| {
+            client.kind.has_watch() && !matches!(client.kind, ClientKind::Quiet | ClientKind::Exec)
+        });
         let silences = watchers.flat_map(|client| record.gaps(client, &client.events));
         let open_on = |apiserver: &MachineId| {
             let open = record.watches().filter(|watch| watch.ended.is_none());
@@ -224,9 +222,11 @@ impl Record<'_> {
         })
     }
 
+    /// Leaves out sessions such as `kubectl exec`, although the model treats their stream as a watch.
     pub(crate) fn watches(&self) -> impl Iterator<Item = &Connection> {
-        let all = self.log.connections.iter();
-        all.filter(|connection| connection.has_watch)
+        self.log.connections.iter().filter(|connection| {
+            connection.has_watch && self.log.clients[connection.client].kind != ClientKind::Exec
+        })
     }
 
     /// The gaps between consecutive `times`, up to the end of the run. Skips gaps in which the

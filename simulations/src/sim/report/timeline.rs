@@ -20,7 +20,7 @@ pub(super) type Series = Vec<u64>;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Timeline {
-    /// The clients' long-lived connections to each apiserver, by the name and zone of its node.
+    /// The clients' connections with watches to each apiserver, by the name and zone of its node.
     pub(super) open_connections: Vec<(String, Series)>,
     /// Those of them that pass the load balancer.
     pub(super) relayed_connections: Series,
