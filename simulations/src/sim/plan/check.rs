@@ -14,7 +14,7 @@ use crate::sim::model::state::{EtcdTopology, Mode, Ms, Traffic};
 
 /// Sanity limits. A larger value is probably a typo, and the simulation would never finish.
 const MAX_NODES: usize = 16_384;
-const MAX_WATCHES: u16 = 1_000;
+pub(super) const MAX_WATCHES: u16 = 1_000;
 const MAX_DURATION: Ms = 7 * 24 * 3_600_000;
 /// In a cluster of up to 5,000 nodes, all agents have started by this time. A fault of an agent may
 /// not begin earlier.

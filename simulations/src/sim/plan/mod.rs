@@ -414,6 +414,8 @@ fn explain(error: serde_saphyr::Error) -> anyhow::Error {
     let allowed = match ty {
         "boolean" => "true or false",
         "u8" => "a whole number from 0 to 255",
+        // Only the numbers of watches have this type.
+        "u16" => &format!("a whole number from 1 to {}", check::MAX_WATCHES),
         _ => "a whole number, 0 or more",
     };
     let (line, column) = (location.line(), location.column());
@@ -468,6 +470,16 @@ lasts: 60s
             ("count: 3", "count: 99999999999", ["line 3", "16384"]),
             ("plane: true", "plane: 3", ["line 3", "true or false"]),
             ("count: 3", "count: 1.5", ["line 3", "a whole number"]),
+            (
+                "steps:",
+                "  kubelet-watches: 70000\nsteps:",
+                ["line 4", "1 to 1000"],
+            ),
+            (
+                "steps:",
+                "  leader-watches: 0\nsteps:",
+                ["line 4", "1 to 1000"],
+            ),
             ("[0.3, 10]", "[0.3]", ["line 2", "2 round trips"]),
             ("[0.3, 10]", "[0.3, 20]", ["line 2", "differs"]),
             ("0.3", "0.3ms", ["line 2", "without a unit"]),
