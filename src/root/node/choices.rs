@@ -15,7 +15,9 @@ pub(crate) struct Choices {
     #[arg(long, overrides_with = "no_pods", help_heading = KEPT)]
     pub(crate) pods: bool,
     /// Also protect kubeadm's kubelet, scheduler and controller manager on this control-plane node.
-    /// Changes their kubeconfigs and restarts them; during an upgrade they can reach an older apiserver
+    /// Changes their kubeconfigs and restarts them; during an upgrade they can reach an older apiserver.
+    /// With `evict: false`, first give the apiservers --shutdown-watch-termination-grace-period, or a
+    /// reboot can make all nodes NotReady
     #[arg(long, overrides_with = "no_control_plane", help_heading = KEPT)]
     pub(crate) control_plane: bool,
     /// Do not redirect the load balancer's address
