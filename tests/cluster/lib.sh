@@ -17,6 +17,7 @@ cd /run/shared
 on_error() {
     [[ $BASHPID == "$$" ]] || return 0
     echo "FAILED: $BASH_COMMAND"
+    echo "This machine has a load average of $(cut -d' ' -f1 /proc/loadavg) on $(nproc) cores."
     local depth=0
     while caller $((depth++)); do :; done
     if [[ ${KEEP-} ]]; then

@@ -17,6 +17,7 @@ use lab::needs::Need;
 use lab::netns;
 use lab::network::delay_packets_to;
 use lab::process::wait_for_signal;
+use lab::procfs::load_in_words;
 use lab::status::Status;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
@@ -122,13 +123,14 @@ pub fn main(options: &Options) -> ExitCode {
             signal = wait_for_signal() => signal,
         }
     });
-    match result {
-        Ok(code) => code,
-        Err(error) => {
-            terminal.error(&format!("The demo was aborted: {error:#}"));
-            ExitCode::FAILURE
-        }
+    let code = result.unwrap_or_else(|error| {
+        terminal.error(&format!("The demo was aborted: {error:#}"));
+        ExitCode::FAILURE
+    });
+    if code != ExitCode::SUCCESS {
+        terminal.print(&format!("This machine has {}.", load_in_words()));
     }
+    code
 }
 
 async fn build_apiservers(terminal: &Terminal) -> Result<PathBuf> {

@@ -21,13 +21,14 @@ use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpSocket, TcpStream};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use super::apiserver::bulk_bytes;
 use super::ca::CertificateFiles;
 use super::netns::Namespace;
+use super::time::timeout;
 
 const MAX_RESPONSE_BYTES: usize = 1024 * 1024;
 
@@ -177,10 +178,7 @@ impl Client {
             let stream = self.connect_recording(self.socket()?, &first_byte).await?;
             send_as_negotiated(stream, request?, read_response).await
         };
-        let result = match timeout(limit, exchange).await {
-            Ok(result) => result,
-            Err(_) => Err(anyhow::anyhow!("no answer within {limit:?}")),
-        };
+        let result = timeout(limit, exchange).await.flatten();
         result.map_err(|error| RequestError {
             before_first_byte: first_byte.0.get().is_none(),
             reset: is_reset(&error),

@@ -21,6 +21,7 @@ use rustix::process::{
 };
 use tokio::signal::unix::{SignalKind, signal};
 
+use crate::procfs::load_in_words;
 use crate::time::{START_TIMEOUT, allowed, time_until};
 
 /// A running child. It is killed when dropped.
@@ -106,11 +107,10 @@ impl Process {
         };
         let timeout = allowed(timeout);
         time_until(timeout, is_over).await;
-        let state = self
-            .exit_status()
-            .map_or(format!("is not ready after {timeout:?}"), |status| {
-                format!("exited ({status})")
-            });
+        let state = match self.exit_status() {
+            Some(status) => format!("exited ({status})"),
+            None => format!("is not ready after {timeout:?}, at {}", load_in_words()),
+        };
         result.with_context(|| format!("{} {state}:\n{}", self.name, self.output()))
     }
 
@@ -199,8 +199,10 @@ impl Process {
     pub async fn wait_for_exit(&mut self, timeout: Duration) -> Result<ExitStatus> {
         let timeout = allowed(timeout);
         time_until(timeout, async || self.exit_status().is_some()).await;
-        self.exit_status()
-            .with_context(|| format!("{} has not exited within {timeout:?}", self.name))
+        self.exit_status().with_context(|| {
+            let load = load_in_words();
+            format!("{} has not exited within {timeout:?}, at {load}", self.name)
+        })
     }
 
     /// Whether the process runs, and was not told to stop.

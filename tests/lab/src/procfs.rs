@@ -1,13 +1,14 @@
 //! Counters of the kernel for a process and for the machine.
 
 use std::net::SocketAddr;
+use std::thread::available_parallelism;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use nix::time::ClockId;
 use nix::unistd::{Pid, getpgid};
 use procfs::process::{Process, all_processes};
-use procfs::{CurrentSI as _, KernelStats};
+use procfs::{Current as _, CurrentSI as _, KernelStats, LoadAverage};
 
 /// Memory of a process in bytes.
 #[derive(Clone, Copy, Debug, Default)]
@@ -67,6 +68,15 @@ pub fn machine_cpu() -> Result<Duration> {
     let interrupts = cpu.irq_ms().unwrap_or(0) + cpu.softirq_ms().unwrap_or(0);
     let busy = cpu.user_ms() + cpu.nice_ms() + cpu.system_ms() + interrupts;
     Ok(Duration::from_millis(busy))
+}
+
+/// Describes the machine's load in the last minute, for the message of a failure that a busy machine
+/// can cause.
+pub fn load_in_words() -> String {
+    match (LoadAverage::current(), available_parallelism()) {
+        (Ok(load), Ok(cores)) => format!("a load average of {:.1} on {cores} cores", load.one),
+        _ => "an unknown load average".to_owned(),
+    }
 }
 
 /// Whether the send queue of the IPv4 socket between these addresses holds anything.

@@ -15,11 +15,10 @@ use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg}
 use rustix::process::Signal;
 use tokio::io::Interest;
 use tokio::net::UnixDatagram;
-use tokio::time::timeout;
 
 use crate::agent::{Agent, AgentBuilder};
 use crate::process::Process;
-use crate::time::START_TIMEOUT;
+use crate::time::{START_TIMEOUT, timeout};
 
 /// Manages one agent at a time.
 pub struct ServiceManager {

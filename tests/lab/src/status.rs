@@ -7,9 +7,9 @@ use anyhow::{Context, Result};
 use http_body_util::{BodyExt, Limited};
 use serde::Deserialize;
 use tokio::net::TcpStream;
-use tokio::time::timeout;
 
 use super::client::{get_request, send_request};
+use super::time::{allowed, timeout};
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_RESPONSE_BYTES: usize = 4 * 1024 * 1024;
@@ -132,7 +132,7 @@ pub async fn admin_page(admin: SocketAddr, path: &str) -> Result<String> {
         })
         .await
     };
-    timeout(crate::time::allowed(RESPONSE_TIMEOUT), exchange)
+    timeout(allowed(RESPONSE_TIMEOUT), exchange)
         .await
         .with_context(|| format!("{admin}{path} did not answer"))?
 }

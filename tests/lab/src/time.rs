@@ -6,8 +6,10 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, anyhow};
 use tokio::time::{Instant, sleep};
+
+use crate::procfs::load_in_words;
 
 /// Limit for a process to start, on a busy machine.
 pub const START_TIMEOUT: Duration = secs(20);
@@ -53,6 +55,13 @@ pub fn whole_ms(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
+/// As tokio's `timeout`, but the error gives the limit and the machine's load.
+pub async fn timeout<T>(limit: Duration, future: impl IntoFuture<Output = T>) -> Result<T> {
+    tokio::time::timeout(limit, future)
+        .await
+        .map_err(|_| anyhow!("timed out after {limit:?}, at {}", load_in_words()))
+}
+
 /// Polls a condition until it is true, and returns how long that took; [`None`] after `timeout`.
 pub async fn time_until(
     timeout: Duration,
@@ -83,5 +92,5 @@ pub async fn wait_until(
     let timeout = allowed(promised);
     time_until(timeout, condition)
         .await
-        .with_context(|| format!("not within {timeout:?}: {what}"))
+        .with_context(|| format!("not within {timeout:?}, at {}: {what}", load_in_words()))
 }

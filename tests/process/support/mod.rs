@@ -21,14 +21,14 @@ pub(crate) use lab::ca::Ca;
 pub(crate) use lab::needs::Need;
 pub(crate) use lab::process::Process;
 pub(crate) use lab::time::{
-    START_TIMEOUT, TIMEOUT, allowed, is_strict, millis, secs, wait_until, was_in_time,
+    START_TIMEOUT, TIMEOUT, allowed, is_strict, millis, secs, timeout, wait_until, was_in_time,
 };
 use lab::{Lab, netns};
 use rustls::{ClientConfig, ClientConnection, RootCertStore};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
-pub(crate) use tokio::time::{Instant, sleep, timeout};
+pub(crate) use tokio::time::{Instant, sleep};
 
 /// The server name by which an apiserver tells a test's client from probes.
 pub(crate) const CLIENT_NAME: &str = "test-client";
