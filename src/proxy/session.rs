@@ -314,6 +314,7 @@ async fn wait_for_place<'s>(
     rank: Rank,
     deadline: Instant,
 ) -> Result<Option<Place<'s>>, Hangup> {
+    // A retry after the deadline must not count as a wait.
     if deadline <= Instant::now() {
         return Ok(None);
     }

@@ -113,7 +113,7 @@ impl ProxyStats {
         );
         let help = "How often clients had to wait because no apiserver answered";
         metrics.counter("prismesh_client_waits_total", help, self.client_waits);
-        let help = "Handshakes of a burst that had to wait because too many others were under way";
+        let help = "How often a handshake of a burst had to wait because others were under way";
         metrics.counter("prismesh_handshake_waits_total", help, self.handshake_waits);
         let rejections = RejectReason::ALL.map(|reason| {
             (

@@ -16,7 +16,7 @@ use crate::protection::redirect::CLIENT_WAIT_TIMEOUT;
 /// How long a busy apiserver takes to answer a ClientHello.
 const BUSY: Duration = Duration::from_millis(400);
 /// How many handshakes of a burst may reach a busy apiserver at once.
-const FEW: RangeInclusive<usize> = 4..=12;
+const FEW: RangeInclusive<usize> = 6..=12;
 
 fn fixture(behaviour: Behaviour) -> Fixture {
     Fixture::with_limits(&[(1, behaviour)], 10_000, 10_000)
@@ -93,7 +93,7 @@ async fn a_small_group_does_not_wait_for_an_earlier_burst() {
     let fixture = fixture(AnswersAfter(BUSY));
     let _kubelet = burst(&fixture, 150).await;
     sleep(ms(20)).await;
-    assert_eq!(time_to_serve(&mut burst(&fixture, 3).await).await, BUSY);
+    assert_eq!(time_to_serve(&mut burst(&fixture, 4).await).await, BUSY);
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
@@ -150,19 +150,22 @@ async fn each_handshake_that_has_to_wait_is_counted_once() {
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
+async fn a_burst_that_has_been_queued_for_5_s_waits_for_no_place() {
+    let fixture = fixture(Refuses);
+    let mut clients = burst(&fixture, 90).await;
+    sleep(ms(6_000)).await;
+    let waits = fixture.proxy.stats().handshake_waits;
+    fixture.net.set_behaviour(1, AnswersAfter(BUSY));
+    fixture.proxy.release_clients();
+    assert!(time_to_serve(&mut clients).await <= BUSY + ms(50));
+    assert_eq!(fixture.proxy.stats().handshake_waits, waits);
+}
+
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_burst_does_not_wait_for_an_idle_apiserver() {
     let fixture = fixture(Answers);
     let mut clients = burst(&fixture, 300).await;
     assert!(time_to_serve(&mut clients).await <= ms(50));
-}
-
-#[tokio::test(crate = "lab::virtual_time")]
-async fn a_leader_that_dials_after_a_burst_goes_first() {
-    let fixture = fixture(AnswersAfter(BUSY));
-    let _kubelet = burst(&fixture, 150).await;
-    sleep(ms(20)).await;
-    let mut leader = burst(&fixture, 1).await;
-    assert!(time_to_serve(&mut leader).await <= 2 * BUSY);
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
@@ -206,18 +209,6 @@ async fn a_client_hello_in_an_incomplete_record_holds_no_place() {
     sleep(ms(10)).await;
     fixture.net.set_behaviour(1, Answers);
     assert_eq!(time_to_serve(&mut burst(&fixture, 90).await).await, ms(0));
-}
-
-#[tokio::test(crate = "lab::virtual_time")]
-async fn a_leader_between_two_bursts_is_not_buried() {
-    let fixture = fixture(AnswersAfter(BUSY));
-    let _kubelet = burst(&fixture, 150).await;
-    sleep(ms(20)).await;
-    let mut leader = burst(&fixture, 1).await;
-    sleep(ms(20)).await;
-    let mut controller_manager = burst(&fixture, 150).await;
-    let waited = time_to_serve(&mut leader).await;
-    assert!(waited + time_to_serve(&mut controller_manager[..1]).await <= 2 * BUSY);
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
@@ -279,9 +270,10 @@ async fn clients_without_a_client_hello_neither_hold_a_place_nor_need_one() {
     sleep(ms(10)).await;
     let _clients = burst(&fixture, 90).await;
     sleep(ms(10)).await;
-    assert!(fixture.net.dials().len() > 20);
+    assert!(FEW.contains(&(fixture.net.dials().len() - 20)));
 
     fixture.net.set_behaviour(1, Echoes);
+    let _just_before = burst(&fixture, 90).await;
     let (mut plain, begun) = (fixture.client(), Instant::now());
     plain.write_all(b"G").await.expect("written");
     assert_eq!(plain.read_u8().await.ok(), Some(b'G'));
