@@ -127,7 +127,7 @@ pub fn main(options: &Options) -> ExitCode {
         terminal.error(&format!("The demo was aborted: {error:#}"));
         ExitCode::FAILURE
     });
-    if code != ExitCode::SUCCESS {
+    if code == ExitCode::FAILURE {
         terminal.print(&format!("This machine has {}.", load_in_words()));
     }
     code

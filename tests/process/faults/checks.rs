@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::Result;
 use lab::needs::Need;
 use lab::netns;
+use lab::procfs::load_in_words;
 use lab::time::is_strict;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
@@ -101,5 +102,9 @@ pub(crate) fn check_guarantee(test: impl AsyncFnOnce(&mut Checks) -> Result<()>)
         .block_on(test(&mut checks));
     println!("\n{checks}");
     result.unwrap_or_else(|error| panic!("{error:#}"));
-    assert!(checks.all_hold(), "a guarantee does not hold");
+    assert!(
+        checks.all_hold(),
+        "a guarantee does not hold, at {}",
+        load_in_words()
+    );
 }

@@ -414,7 +414,7 @@ fn explain(error: serde_saphyr::Error) -> anyhow::Error {
     let allowed = match ty {
         "boolean" => "true or false",
         "u8" => "a whole number from 0 to 255",
-        // Only the numbers of watches have this type.
+        // Outside the faults, which `explain_fault` covers, only numbers of watches have this type.
         "u16" => &format!("a whole number from 1 to {}", check::MAX_WATCHES),
         _ => "a whole number, 0 or more",
     };

@@ -11,6 +11,7 @@ use lab::machine::{AGENT_FILE, root_service, with_own_user};
 use lab::netns;
 use lab::process::command;
 pub(super) use lab::process::shell;
+use lab::procfs::load_in_words;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpSocket, TcpStream};
 
@@ -119,7 +120,7 @@ pub(super) async fn eventually(mut check: impl AsyncFnMut() -> Result<()>) -> Re
         result.is_ok()
     };
     lab::time::time_until(allowed(TIMEOUT), passes).await;
-    result
+    result.with_context(|| format!("timed out, at {}", load_in_words()))
 }
 
 pub(super) async fn check_is_reset(mut stream: TcpStream) -> Result<()> {
