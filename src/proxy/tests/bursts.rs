@@ -138,6 +138,19 @@ async fn a_burst_reaches_a_busy_apiserver_a_few_at_a_time() {
     time_to_serve(&mut clients).await;
 }
 
+/// client-go needs up to a millisecond for each ClientHello.
+#[tokio::test(crate = "lab::virtual_time")]
+async fn dials_that_are_a_millisecond_apart_are_a_burst() {
+    let fixture = fixture(AnswersAfter(BUSY));
+    let mut clients = Vec::new();
+    for _ in 0..90 {
+        clients.push(fixture.client_with_hello().await);
+        sleep(ms(1)).await;
+    }
+    let at_once = fixture.net.dials().len();
+    assert!(FEW.contains(&at_once), "{at_once}");
+}
+
 #[tokio::test(crate = "lab::virtual_time")]
 async fn each_handshake_that_has_to_wait_is_counted_once() {
     let fixture = fixture(AnswersAfter(BUSY));
