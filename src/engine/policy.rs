@@ -44,12 +44,12 @@ pub(crate) const MAX_FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(2);
 /// An upstream always gets this many round trips to send its first byte, even beyond
 /// [`MAX_FIRST_BYTE_TIMEOUT`].
 pub(crate) const MIN_FIRST_BYTE_TIMEOUT_ROUND_TRIPS: u32 = 3;
-/// How many places for the handshakes of bursts a node has if it is near its apiservers.
-pub(crate) const MIN_HANDSHAKE_PLACES: u32 = 8;
+/// How many permits for the handshakes of bursts a node has if it is near its apiservers.
+pub(crate) const MIN_HANDSHAKE_PERMITS: u32 = 8;
 /// The handshakes of a distant node spend most of their time in the network, where they cost
-/// nothing. So a node has one more place for this much round trip, up to [`MAX_HANDSHAKE_PLACES`].
-pub(crate) const ROUND_TRIP_PER_PLACE: Duration = Duration::from_millis(5);
-pub(crate) const MAX_HANDSHAKE_PLACES: u32 = 32;
+/// nothing. So a node has one more permit for this much round trip, up to [`MAX_HANDSHAKE_PERMITS`].
+pub(crate) const ROUND_TRIP_PER_PERMIT: Duration = Duration::from_millis(5);
+pub(crate) const MAX_HANDSHAKE_PERMITS: u32 = 32;
 
 // Reports.
 

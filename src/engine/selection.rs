@@ -47,8 +47,8 @@ pub struct Upstream {
     /// If the upstream does not answer a ClientHello within this time, the proxy resends the
     /// ClientHello to another upstream.
     pub first_byte_timeout: Duration,
-    /// The proxy's places for the handshakes of bursts, while this upstream is the best.
-    pub handshake_places: u32,
+    /// The proxy's permits for the handshakes of bursts, while this upstream is the best.
+    pub handshake_permits: u32,
     pub sources: Vec<Source>,
 }
 
@@ -83,10 +83,10 @@ impl Routing {
         preferred.map(|upstream| upstream.endpoint)
     }
 
-    /// How many places the proxy has for the handshakes of bursts.
-    pub(crate) fn handshake_places(&self) -> u32 {
+    /// How many permits the proxy has for the handshakes of bursts.
+    pub(crate) fn handshake_permits(&self) -> u32 {
         let best = self.upstreams.first();
-        best.map_or(policy::MIN_HANDSHAKE_PLACES, |best| best.handshake_places)
+        best.map_or(policy::MIN_HANDSHAKE_PERMITS, |best| best.handshake_permits)
     }
 
     pub(crate) fn available(&self) -> impl Iterator<Item = Endpoint> {
@@ -182,7 +182,7 @@ impl Upstream {
             || self.is_available != other.is_available
             || self.has_late_pings != other.has_late_pings
             || self.sources != other.sources
-            || self.handshake_places != other.handshake_places
+            || self.handshake_permits != other.handshake_permits
             || is_apart(self.attempt_delay, other.attempt_delay)
             || is_apart(self.first_byte_timeout, other.first_byte_timeout)
             || self.rtt.is_some() != other.rtt.is_some()
@@ -364,12 +364,12 @@ fn attempt_delay(rtt: Option<Duration>) -> Duration {
         .clamp(policy::MIN_ATTEMPT_DELAY, max)
 }
 
-fn handshake_places(path_rtt: Duration) -> u32 {
-    let for_distance = path_rtt.as_millis() / policy::ROUND_TRIP_PER_PLACE.as_millis();
+fn handshake_permits(path_rtt: Duration) -> u32 {
+    let for_distance = path_rtt.as_millis() / policy::ROUND_TRIP_PER_PERMIT.as_millis();
     u32::try_from(for_distance)
         .unwrap_or(u32::MAX)
-        .saturating_add(policy::MIN_HANDSHAKE_PLACES)
-        .min(policy::MAX_HANDSHAKE_PLACES)
+        .saturating_add(policy::MIN_HANDSHAKE_PERMITS)
+        .min(policy::MAX_HANDSHAKE_PERMITS)
 }
 
 fn upstream(candidate: &Candidate, group: u32, is_available: bool) -> Upstream {
@@ -391,7 +391,7 @@ fn upstream(candidate: &Candidate, group: u32, is_available: bool) -> Upstream {
         first_byte_timeout: candidate
             .own_rtt
             .map_or(policy::MAX_FIRST_BYTE_TIMEOUT, first_byte_timeout),
-        handshake_places: handshake_places(candidate.path_rtt),
+        handshake_permits: handshake_permits(candidate.path_rtt),
         sources: candidate.sources.clone(),
     }
 }

@@ -195,7 +195,7 @@ mod tests {
             attempt_delay: Duration::ZERO,
             dial_timeout: Duration::ZERO,
             first_byte_timeout: Duration::ZERO,
-            handshake_places: 0,
+            handshake_permits: 0,
             sources: vec![source],
         });
         Routing {

@@ -7,7 +7,7 @@
 //! The proxy cannot tell which handshakes are needed, but their timing is a hint. ClientHellos that
 //! follow each other closely form a *burst*, and a client needs only the first of its burst. The first
 //! few of each burst are therefore *exempt*, which includes all single dials. Each later one holds a
-//! *place* until an upstream has answered it.
+//! *permit* until an upstream has answered it.
 //!
 //! docs/design/decisions/0024-handshake-limit.md has the alternatives and the measurements.
 
@@ -21,12 +21,12 @@ use tokio::time::{Instant, timeout};
 
 use crate::support::mutex::Mutex;
 
-/// A client goes on without a place after this time, because it may need each of its connections.
+/// A client goes on without a permit after this time, because it may need each of its connections.
 /// That leaves it half of client-go's timeout for a handshake.
-pub(super) const MAX_PLACE_WAIT: Duration = Duration::from_secs(5);
-/// A handshake gives its place up after this time. Its upstream may hang, as one apiserver behind a
+pub(super) const MAX_PERMIT_WAIT: Duration = Duration::from_secs(5);
+/// A handshake gives its permit up after this time. Its upstream may hang, as one apiserver behind a
 /// load balancer can, while other handshakes would succeed at once.
-const MAX_PLACE_HOLD: Duration = Duration::from_secs(2);
+const MAX_PERMIT_HOLD: Duration = Duration::from_secs(2);
 /// A ClientHello begins a new burst if none has arrived for this long. client-go needs less than a
 /// millisecond for each.
 const BURST_GAP: Duration = Duration::from_millis(5);
@@ -40,19 +40,19 @@ pub(super) struct HandshakeLimit(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    places: u32,
+    permits: u32,
     taken: u32,
     waiting: BTreeMap<Rank, oneshot::Sender<()>>,
     /// The newest handshake.
     last: Option<(Instant, Rank)>,
-    /// Whether the next place goes to the highest rank instead of the lowest.
+    /// Whether the next permit goes to the highest rank instead of the lowest.
     admits_highest: bool,
     waits: u64,
 }
 
-/// The order in which handshakes get a place. No two have the same rank.
+/// The order in which handshakes get a permit. No two have the same rank.
 ///
-/// Places go to the lowest and the highest rank in turn. The highest is the end of the longest
+/// Permits go to the lowest and the highest rank in turn. The highest is the end of the longest
 /// burst, where a leader is if it has dialled just after a big client.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Rank {
@@ -63,8 +63,8 @@ pub(super) struct Rank {
     burst: Reverse<u64>,
 }
 
-/// A place, or the claim to one while [`HandshakeLimit::acquire`] waits. Dropping it gives up either.
-pub(super) struct Place<'l> {
+/// A permit, or the claim to one while [`HandshakeLimit::acquire`] waits. Dropping it gives up either.
+pub(super) struct Permit<'l> {
     limit: &'l HandshakeLimit,
     rank: Rank,
 }
@@ -76,26 +76,26 @@ impl HandshakeLimit {
         (rank.position_in_burst >= EXEMPT_PER_BURST).then_some(rank)
     }
 
-    /// Waits for one of the node's `places`. A rank can have only one [`Place`] at a time.
+    /// Waits for one of the node's `permits`. A rank can have only one [`Permit`] at a time.
     /// Cancel-safe.
-    pub(super) async fn acquire(&self, rank: Rank, places: u32) -> Place<'_> {
+    pub(super) async fn acquire(&self, rank: Rank, permits: u32) -> Permit<'_> {
         let (sender, admitted) = oneshot::channel();
-        let place = {
+        let permit = {
             let mut state = self.0.lock();
-            state.places = places;
+            state.permits = permits;
             state.waiting.insert(rank, sender);
             state.admit();
             if state.waiting.contains_key(&rank) {
                 state.waits += 1;
             }
-            Place { limit: self, rank }
+            Permit { limit: self, rank }
         };
-        // This cannot fail, because only `admit` and dropping `place` remove the sender.
+        // This cannot fail, because only `admit` and dropping `permit` remove the sender.
         let _ = admitted.await;
-        place
+        permit
     }
 
-    /// How often [`acquire`](Self::acquire) has found no free place.
+    /// How often [`acquire`](Self::acquire) has found no free permit.
     pub(super) fn waits(&self) -> u64 {
         self.0.lock().waits
     }
@@ -120,7 +120,7 @@ impl State {
     }
 
     fn admit(&mut self) {
-        while self.taken < self.places {
+        while self.taken < self.permits {
             let next = if self.admits_highest {
                 self.waiting.pop_last()
             } else {
@@ -131,17 +131,17 @@ impl State {
             };
             self.admits_highest = !self.admits_highest;
             self.taken += 1;
-            // If the client has just stopped waiting, its `Place` is about to be dropped.
+            // If the client has just stopped waiting, its `Permit` is about to be dropped.
             let _ = client.send(());
         }
     }
 }
 
-impl Place<'_> {
-    /// Runs `handshake` to its end, and gives the place up then or after `MAX_PLACE_HOLD`.
+impl Permit<'_> {
+    /// Runs `handshake` to its end, and gives the permit up then or after `MAX_PERMIT_HOLD`.
     pub(super) async fn hold_during<T>(self, handshake: impl Future<Output = T>) -> T {
         let mut handshake = pin!(handshake);
-        if let Ok(outcome) = timeout(MAX_PLACE_HOLD, &mut handshake).await {
+        if let Ok(outcome) = timeout(MAX_PERMIT_HOLD, &mut handshake).await {
             return outcome;
         }
         drop(self);
@@ -149,7 +149,7 @@ impl Place<'_> {
     }
 }
 
-impl Drop for Place<'_> {
+impl Drop for Permit<'_> {
     fn drop(&mut self) {
         let mut state = self.limit.0.lock();
         let claim = state.waiting.remove(&self.rank);

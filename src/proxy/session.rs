@@ -16,7 +16,7 @@ use super::clients::ConnectionPermit;
 use super::dial::Dials;
 use super::forward::{ConnectionStats, ForwardResult, PIPES, Pair};
 use super::handover::{ClientConnection, Route, Side};
-use super::handshake_limit::{MAX_PLACE_WAIT, Place, Rank};
+use super::handshake_limit::{MAX_PERMIT_WAIT, Permit, Rank};
 use super::race::{ClientContext, Race, RaceOutcome};
 use super::replay_buffer::ReplayBuffer;
 use super::stats::RejectReason;
@@ -256,26 +256,26 @@ async fn find_upstream(
 /// Tries upstreams until one answers. Whenever all have failed, queues the client for a retry.
 async fn race_and_wait(shared: &Arc<ProxyState>, mut context: ClientContext<'_>) -> Found {
     let (mut slot, mut dials) = (None, Dials::new(&*shared.net));
-    let place_deadline = Instant::now() + MAX_PLACE_WAIT;
+    let permit_deadline = Instant::now() + MAX_PERMIT_WAIT;
     // A client keeps its rank across retries. Otherwise single dials that leave the wait queue
     // together would form a burst.
     let rank = if context.buffer.is_exactly_one_hello() {
         shared.handshake_limit.rank_arrival()
     } else {
-        // An upstream need not answer these bytes, so they must not hold a place.
+        // An upstream need not answer these bytes, so they must not hold a permit.
         None
     };
     loop {
-        let place = match rank {
-            Some(rank) => wait_for_place(shared, &mut context, rank, place_deadline).await?,
+        let permit = match rank {
+            Some(rank) => wait_for_permit(shared, &mut context, rank, permit_deadline).await?,
             None => None,
         };
         // Queued clients are woken periodically to try again. Read the number of wake-ups before
         // dialling, so that `slot.wait` does not miss one that happens during the dials.
         let releases = shared.wait_queue.releases();
         let race = Race::new(shared, &mut context, &mut dials).run();
-        let outcome = match place {
-            Some(place) => place.hold_during(race).await,
+        let outcome = match permit {
+            Some(permit) => permit.hold_during(race).await,
             None => race.await,
         };
         match outcome {
@@ -306,24 +306,24 @@ async fn race_and_wait(shared: &Arc<ProxyState>, mut context: ClientContext<'_>)
     }
 }
 
-/// Waits until the client's handshake may begin. Returns [`None`] if it begins without a place,
+/// Waits until the client's handshake may begin. Returns [`None`] if it begins without a permit,
 /// because `deadline` has passed.
-async fn wait_for_place<'s>(
+async fn wait_for_permit<'s>(
     shared: &'s ProxyState,
     context: &mut ClientContext<'_>,
     rank: Rank,
     deadline: Instant,
-) -> Result<Option<Place<'s>>, Hangup> {
+) -> Result<Option<Permit<'s>>, Hangup> {
     // A retry after the deadline must not count as a wait.
     if deadline <= Instant::now() {
         return Ok(None);
     }
-    let places = shared.routing.borrow().handshake_places();
+    let permits = shared.routing.borrow().handshake_permits();
     tokio::select! {
         biased;
-        // A handover frees all places, so it must come first, or each waiting client would dial.
+        // A handover frees all permits, so it must come first, or each waiting client would dial.
         () = shared.clients.handover.cancelled() => Err(Hangup::Handover),
-        place = shared.handshake_limit.acquire(rank, places) => Ok(Some(place)),
+        permit = shared.handshake_limit.acquire(rank, permits) => Ok(Some(permit)),
         () = closed_by_client(context) => Err(Hangup::Close),
         () = tokio::time::sleep_until(deadline) => Ok(None),
     }

@@ -71,7 +71,7 @@ pub(crate) struct ProxyStats {
     pub client_waits: u64,
     /// Clients currently queued because no upstream answers.
     pub clients_waiting: u32,
-    /// How often a handshake had to wait for a place. One client can count again after a wait in the
+    /// How often a handshake had to wait for a permit. One client can count again after a wait in the
     /// queue.
     pub handshake_waits: u64,
     /// ClientHellos resent to another upstream because the previous one did not answer in time.

@@ -121,7 +121,7 @@ pub(super) fn ranked(upstreams: &[(u16, HealthState)]) -> Arc<Routing> {
         attempt_delay: ATTEMPT_DELAY,
         dial_timeout: policy::DIAL_TIMEOUT,
         first_byte_timeout: FIRST_BYTE_TIMEOUT,
-        handshake_places: policy::MIN_HANDSHAKE_PLACES,
+        handshake_permits: policy::MIN_HANDSHAKE_PERMITS,
         sources: vec![Source::Static],
     };
     Arc::new(Routing {
@@ -195,7 +195,7 @@ impl Fixture {
     pub(super) fn make_distant(&self) {
         self.routing.send_modify(|routing| {
             for upstream in &mut Arc::make_mut(routing).upstreams {
-                upstream.handshake_places = policy::MAX_HANDSHAKE_PLACES;
+                upstream.handshake_permits = policy::MAX_HANDSHAKE_PERMITS;
             }
         });
     }

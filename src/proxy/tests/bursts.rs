@@ -163,7 +163,7 @@ async fn each_handshake_that_has_to_wait_is_counted_once() {
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
-async fn a_burst_that_has_been_queued_for_5_s_waits_for_no_place() {
+async fn a_burst_that_has_been_queued_for_5_s_waits_for_no_permit() {
     let fixture = fixture(Refuses);
     let mut clients = burst(&fixture, 90).await;
     sleep(ms(6_000)).await;
@@ -202,7 +202,7 @@ async fn a_leader_that_dials_early_in_a_second_burst_is_not_buried() {
 
 /// As behind a load balancer that has sent some clients to a hung apiserver.
 #[tokio::test(crate = "lab::virtual_time")]
-async fn handshakes_that_get_no_answer_do_not_keep_their_places() {
+async fn handshakes_that_get_no_answer_do_not_keep_their_permits() {
     let fixture = fixture(Silent);
     let _stuck = burst(&fixture, *FEW.end()).await;
     sleep(ms(3_000)).await;
@@ -211,7 +211,7 @@ async fn handshakes_that_get_no_answer_do_not_keep_their_places() {
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
-async fn a_client_hello_in_an_incomplete_record_holds_no_place() {
+async fn a_client_hello_in_an_incomplete_record_holds_no_permit() {
     let fixture = fixture(Silent);
     let mut unanswerable = hello();
     unanswerable[4] += 1;
@@ -253,7 +253,7 @@ async fn clients_that_close_while_they_wait_cost_no_handshake() {
     sleep(ms(10)).await;
     assert!(dialled < 90 && fixture.net.dials().len() == dialled);
 
-    // No place has been lost.
+    // No permit has been lost.
     let mut next = burst(&fixture, dialled).await;
     assert!(time_to_serve(&mut next).await < 2 * BUSY);
 }
@@ -274,7 +274,7 @@ async fn a_handover_takes_the_waiting_clients_along() {
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
-async fn clients_without_a_client_hello_neither_hold_a_place_nor_need_one() {
+async fn clients_without_a_client_hello_neither_hold_a_permit_nor_need_one() {
     let fixture = fixture(Silent);
     let mut others: Vec<_> = (0..40).map(|_| fixture.client()).collect();
     for client in &mut others[..20] {
@@ -294,7 +294,7 @@ async fn clients_without_a_client_hello_neither_hold_a_place_nor_need_one() {
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
-async fn clients_in_the_wait_queue_hold_no_place() {
+async fn clients_in_the_wait_queue_hold_no_permit() {
     let fixture = fixture(Refuses);
     let _queued = burst(&fixture, 90).await;
     sleep(ms(10)).await;
@@ -304,7 +304,7 @@ async fn clients_in_the_wait_queue_hold_no_place() {
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
-async fn the_wait_for_a_place_is_part_of_the_whole_wait() {
+async fn the_wait_for_a_permit_is_part_of_the_whole_wait() {
     let fixture = fixture(DropsPackets);
     let (mut clients, begun) = (burst(&fixture, 90).await, Instant::now());
     sleep(ms(3_000)).await;
