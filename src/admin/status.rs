@@ -42,10 +42,8 @@ pub(crate) struct Status {
     /// The other nodes. Only a control-plane node lists workers.
     pub peers: Vec<PeerStatus>,
     /// The state of each address that is configured to be redirected to this agent.
-    #[serde(default)]
     pub redirects: Vec<RedirectStatus>,
     /// [`None`] unless pod protection (`--pods`) is enabled.
-    #[serde(default)]
     pub pods: Option<PodStatus>,
     pub verdict: Verdict,
 }

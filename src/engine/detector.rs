@@ -121,7 +121,6 @@ pub(super) enum Refusals {
     /// connection when it closes its port, so a firewall refuses, and established connections work.
     ByFirewall,
     /// The number of intervals with a refusal, while there was no ping connection.
-    #[serde(untagged)]
     Counted(u32),
 }
 
@@ -149,7 +148,6 @@ pub struct History {
     /// was late, missing or delayed.
     good: u32,
     late: u32,
-    #[serde(default)]
     delayed: u32,
     /// For how many one-second intervals the current ping has been overdue.
     unanswered: u32,
@@ -157,9 +155,7 @@ pub struct History {
     unreachable: u32,
     /// How many test connections in a row were neither accepted nor refused while there was no ping
     /// connection. They make no interval late, because established connections may still work.
-    #[serde(default)]
     pub(super) unanswered_dials: u32,
-    #[serde(default)]
     pub(super) refused_dials: Refusals,
     /// The newest outcome; [`None`] if that interval was inconclusive.
     newest: Option<Interval>,

@@ -36,19 +36,14 @@ pub struct Explanation {
     /// Whether the endpoint is among the top-ranked ones, which new connections try first.
     pub preferred: bool,
     /// Whether the last probe was answered with 401 or 403.
-    #[serde(default)]
     pub readiness_unknown: bool,
     /// Whether the endpoint has declined HTTP/2, so that it cannot be pinged.
-    #[serde(default)]
     pub lacks_http2: bool,
     /// Whether the Service `kubernetes` lists other apiservers, and not this one.
-    #[serde(default)]
     pub last_resort: bool,
     /// Seconds in the current state.
-    #[serde(default)]
     pub state_s: u64,
     /// Seconds since the endpoint was last usable for a second; 0 while it is.
-    #[serde(default)]
     pub unready_s: u64,
 }
 

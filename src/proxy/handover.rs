@@ -59,7 +59,6 @@ pub(crate) struct Route {
     /// The upstreams that were available when the connection was opened; [`None`] if unknown.
     pub(crate) available: Option<Vec<Endpoint>>,
     /// How long previous agent processes have forwarded the connection.
-    #[serde(default)]
     pub(crate) inherited_age: Duration,
 }
 

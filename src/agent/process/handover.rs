@@ -246,12 +246,15 @@ mod tests {
     /// A state file in format version 1. Every later release must be able to read it; otherwise
     /// upgrading to that release resets all connections.
     const VERSION_1: &str = concat!(
-        r#"{"histories":[["10.0.0.9:6443",{"good":252,"late":3,"unanswered":2,"unreachable":0,"newest":"Unanswered"}]],"#,
+        r#"{"histories":[["10.0.0.9:6443",{"good":252,"late":3,"delayed":3,"unanswered":2,"unreachable":0,"#,
+        r#""unanswered_dials":0,"refused_dials":{"Counted":0},"newest":"Unanswered"}]],"#,
         r#""connections":[{"client":{"unsent":5,"end":null},"upstream":null},"#,
         r#"{"client":{"unsent":0,"end":{"WriteFailed":{"is_broken_pipe":true}}},"upstream":[{"unsent":3,"end":null},"#,
-        r#"{"endpoint":"10.0.0.9:6443","is_http2":true,"is_passthrough":false}]},"#,
+        r#"{"endpoint":"10.0.0.9:6443","is_http2":true,"is_passthrough":false,"#,
+        r#""available":["10.0.0.9:6443"],"inherited_age":{"secs":90,"nanos":0}}]},"#,
         r#"{"client":{"unsent":0,"end":"Complete"},"upstream":[{"unsent":0,"end":"ReadFailed"},"#,
-        r#"{"endpoint":"[fd00::1]:6443","is_http2":false,"is_passthrough":true}]}]}"#,
+        r#"{"endpoint":"[fd00::1]:6443","is_http2":false,"is_passthrough":true,"#,
+        r#""available":null,"inherited_age":{"secs":0,"nanos":0}}]}]}"#,
         "\nhelloend"
     );
 

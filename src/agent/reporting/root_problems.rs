@@ -19,10 +19,8 @@ use crate::world::real::uptime;
 pub(crate) struct RootReport {
     pub(crate) findings: Vec<Finding>,
     pub(crate) check: Option<PathCheck>,
-    #[serde(default)]
     pub(crate) counts: Counts,
     /// Counts of this node's pods by state; [`None`] without the setting `steer-pods`.
-    #[serde(default)]
     pub(crate) pods: Option<PodStatus>,
 }
 

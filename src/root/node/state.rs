@@ -168,7 +168,6 @@ impl Writer {
 #[serde(rename_all = "kebab-case")]
 pub(crate) struct Enrolment {
     pub(crate) access: ApiAccess,
-    #[serde(default)]
     pub(crate) choices: Choices,
 }
 

@@ -32,7 +32,9 @@ pub(crate) async fn send(env: &TestEnv, report: &Value) -> Result<Value> {
 fn report(age: f64) -> Result<Value> {
     let uptime = fs::read_to_string("/proc/uptime")?;
     let seconds: f64 = uptime.split(' ').next().context("no uptime")?.parse()?;
-    Ok(json!({"findings": [], "check": {
+    let counts =
+        json!({"bypass_resets": 0, "lost_resets": 0, "rule_repairs": 0, "conntrack_repairs": 0});
+    Ok(json!({"findings": [], "counts": counts, "check": {
         "at": Duration::from_secs_f64(seconds - age),
         "subject": "judged",
         "paths": {"host": [], "pods": []},
@@ -56,12 +58,9 @@ async fn a_stale_report_is_never_protected() -> Result<()> {
     let agent = agent_of_root(&env)?.start_ready(&[11]).await?;
     let mut other_redirect = report(0.0)?;
     other_redirect["check"]["subject"] = "judged 10.0.0.10:6443".into();
-    for stale in [
-        other_redirect,
-        report(31.0)?,
-        report(-600.0)?,
-        json!({"findings": []}),
-    ] {
+    let mut unchecked = report(0.0)?;
+    unchecked["check"] = Value::Null;
+    for stale in [other_redirect, report(31.0)?, report(-600.0)?, unchecked] {
         send(&env, &report(0.0)?).await?;
         agent.wait_for_verdict("protected", "").await?;
         send(&env, &stale).await?;

@@ -44,7 +44,8 @@ async fn enabled_node(user: Value) -> Result<Node> {
     node.etc
         .write("ca.crt", fs::read(node.env.ca.cert_file())?)?;
     node.etc.write("kubelet.conf", kubeconfig.to_string())?;
-    let enrolment = json!({"access": {"machine": {"kubeconfig": "/etc/kubelet.conf"}}});
+    let enrolment =
+        json!({"access": {"machine": {"kubeconfig": "/etc/kubelet.conf"}}, "choices": {}});
     fs::create_dir("/var/lib/prismesh-root")?;
     fs::write(
         "/var/lib/prismesh-root/enrolment.json",

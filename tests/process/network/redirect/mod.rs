@@ -526,7 +526,7 @@ fn the_rules_follow_a_new_listener_only_when_the_agent_does() -> Result<()> {
 
 #[test]
 fn disable_removes_everything_whatever_the_operators_file_holds() -> Result<()> {
-    const ENROLMENT: &str = r#"{"access": {"machine": {"kubeconfig": "/k"}}}"#;
+    const ENROLMENT: &str = r#"{"access": {"machine": {"kubeconfig": "/k"}}, "choices": {}}"#;
     in_namespace_as_root(async {
         let node = Node::new(LOAD_BALANCER).await?;
         // This systemctl records its calls, and finds every unit enabled.
