@@ -308,6 +308,8 @@ pub enum ProbeOutcome {
     NotHttp,
     /// The server refused, reset or closed the connection before the end of the TLS handshake.
     Refused,
+    /// The server sent a TLS alert, or a message that the TLS library rejects; the text says which.
+    HandshakeFailed(String),
     /// The server reset or closed the connection after the TLS handshake, without an answer.
     Closed,
     /// The dial timed out: nothing answers at the address, or its accept queue is full.

@@ -171,6 +171,7 @@ impl Display for ProbeOutcome {
             }
             Self::NotHttp => f.write_str("its answer is not HTTP"),
             Self::Refused => f.write_str("refused or closed the connection"),
+            Self::HandshakeFailed(error) => write!(f, "the TLS handshake failed: {error}"),
             Self::Closed => f.write_str("closed the connection after the TLS handshake"),
             Self::DialTimedOut => f.write_str("the dial timed out"),
             Self::HandshakeTimedOut => {

@@ -514,7 +514,9 @@ impl Monitor {
     }
 
     fn record_failure(&mut self, now: Moment, sent: Moment, outcome: ProbeOutcome) {
-        use ProbeOutcome::{Closed, DialTimedOut, LocalError, NotTls, Refused, Unreachable};
+        use ProbeOutcome::{
+            Closed, DialTimedOut, HandshakeFailed, LocalError, NotTls, Refused, Unreachable,
+        };
         // Refund the rate-limit token, because these failures cost the apiserver no TLS handshake.
         if matches!(
             outcome,
@@ -525,7 +527,9 @@ impl Monitor {
         match outcome {
             // The apiserver may be restarting. Record its readiness as `Down`. Otherwise its old
             // `Ready` would apply again as soon as its port reopens, while it is still starting.
-            Refused | Closed => self.record_readiness(now, sent, ApiserverState::Down),
+            Refused | HandshakeFailed(_) | Closed => {
+                self.record_readiness(now, sent, ApiserverState::Down)
+            }
             // Do not reject a configured endpoint for answering without TLS: it may be a load
             // balancer that briefly serves a plaintext error page.
             NotTls if self.entry.is_configured() => {}

@@ -47,7 +47,7 @@ use read_limit::LimitedStream;
 use refusals::Refusals;
 use timeout::within;
 pub use trust::Trust;
-pub(crate) use trust::with_identity;
+pub(crate) use trust::{crypto_provider, with_identity};
 use verify::Chain;
 
 /// How long to remember that an endpoint rejects anonymous probes. The prober then tries without

@@ -38,9 +38,9 @@ pub(super) fn of_tls(error: &rustls::Error) -> ProbeOutcome {
         // The server speaks TLS, but no HTTP.
         rustls::Error::AlertReceived(AlertDescription::NoApplicationProtocol)
         | rustls::Error::NoApplicationProtocol => ProbeOutcome::NotHttp,
-        // Treat other TLS errors as a refusal, not as an untrusted server: a server that rejects
-        // the handshake may still be one of this cluster's apiservers.
-        _ => ProbeOutcome::Refused,
+        // A server that rejects the handshake may still be one of this cluster's apiservers, so it is
+        // not untrusted.
+        _ => ProbeOutcome::HandshakeFailed(error.to_string()),
     }
 }
 

@@ -10,7 +10,7 @@ use data_encoding::HEXLOWER;
 use hyper::header::HeaderValue;
 use rustls::RootCertStore;
 use rustls::client::{ClientConfig, Resumption, WantsClientCert, WebPkiServerVerifier};
-use rustls::crypto::CryptoProvider;
+use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
@@ -57,7 +57,7 @@ impl Trust {
         identity: Option<&(Vec<u8>, Vec<u8>)>,
         name: &str,
     ) -> Result<Trust> {
-        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+        let provider = crypto_provider();
         let ca = ca.map(|pem| parse_ca(pem, &provider)).transpose()?;
         let server_name = server_name(name)?;
         let builder = config_builder(&provider, &wall)?;
@@ -94,7 +94,7 @@ impl Trust {
     pub(crate) fn config_without_verification(
         wall: &Arc<dyn WallClock>,
     ) -> Result<ClientConfig, rustls::Error> {
-        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+        let provider = crypto_provider();
         Ok(config_builder(&provider, wall)?.with_no_client_auth())
     }
 
@@ -202,6 +202,25 @@ impl Trust {
         }
         self.token.as_ref()
     }
+}
+
+/// The library's default algorithms, and all its other key exchange groups, because an apiserver with
+/// `--tls-curve-preferences` may accept only one of them.
+///
+/// The added groups come last, so a ClientHello has the default key shares, as client-go's has. A
+/// server asks for another share with a HelloRetryRequest.
+pub(crate) fn crypto_provider() -> Arc<CryptoProvider> {
+    let mut provider = aws_lc_rs::default_provider();
+    for group in aws_lc_rs::ALL_KX_GROUPS {
+        if !provider
+            .kx_groups
+            .iter()
+            .any(|offered| offered.name() == group.name())
+        {
+            provider.kx_groups.push(*group);
+        }
+    }
+    Arc::new(provider)
 }
 
 fn config_builder(

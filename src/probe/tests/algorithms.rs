@@ -1,8 +1,9 @@
-//! Which signature algorithms a probe can verify, and the size of its ClientHello.
+//! Which signature algorithms a probe can verify, which key exchanges it offers, and the size of its ClientHello.
 
 use std::sync::Arc;
 
 use rustls::SignatureScheme;
+use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{Signer, SigningKey, SingleCertAndKey};
@@ -57,6 +58,27 @@ async fn certificates_that_go_accepts_are_verified() {
             answered(200),
             "{name}"
         );
+    }
+}
+
+/// An apiserver with `--tls-curve-preferences` may accept only one group.
+#[tokio::test]
+async fn a_server_that_accepts_only_one_key_exchange_group_is_probed() {
+    for group in aws_lc_rs::ALL_KX_GROUPS {
+        let Certificates { chain, key, .. } = certificates("p256-sha512");
+        let provider = CryptoProvider {
+            kx_groups: vec![*group],
+            ..aws_lc_rs::default_provider()
+        };
+        let tls = rustls::ServerConfig::builder_with_provider(provider.into())
+            .with_protocol_versions(&[&rustls::version::TLS13])
+            .unwrap()
+            .with_no_client_auth()
+            .with_single_cert(chain, key)
+            .unwrap();
+        let server = Server::tls(tls, Behaviour::Answers(status(200))).await;
+        let outcome = Fixture::without_ca().outcome(server.endpoint).await;
+        assert_eq!(outcome, answered(200), "{group:?}");
     }
 }
 

@@ -74,13 +74,13 @@ async fn a_close_at_accept_is_a_refusal() {
 }
 
 #[tokio::test]
-async fn a_tls_alert_is_a_refusal() {
+async fn a_tls_alert_is_named() {
     let handshake_failure = Server::plain(Behaviour::Sends(vec![21, 3, 3, 0, 2, 2, 40])).await;
     assert_eq!(
         Fixture::without_ca()
             .outcome(handshake_failure.endpoint)
             .await,
-        ProbeOutcome::Refused
+        ProbeOutcome::HandshakeFailed("received fatal alert: HandshakeFailure".into())
     );
 }
 

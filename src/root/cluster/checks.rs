@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use anyhow::bail;
 use futures_util::future::join_all;
 
 use crate::config::HostPort;
@@ -13,7 +14,7 @@ use crate::protection::verdict::EXCLUSION;
 use crate::root::kubernetes::APISERVER_NAME;
 use crate::root::node::installers::HOSTED_DOMAINS;
 use crate::root::node::resolve::resolve;
-use crate::support::text::list;
+use crate::support::text::{list, printable};
 use crate::world::real::{RealNet, SystemClock};
 
 /// Why an endpoint must not be redirected, and the remedy to show to the operator.
@@ -121,24 +122,35 @@ pub(super) async fn apiservers(
             "found no address of the Service `kubernetes`, as with k0s or a hosted control plane";
         return Err((reason.into(), LIST_APISERVERS));
     }
-    let answers = join_all(addresses.iter().map(|address| is_apiserver(ca, *address))).await;
-    if !answers.contains(&true) {
+    let answers = join_all(
+        addresses
+            .iter()
+            .map(|address| check_apiserver(ca, *address)),
+    )
+    .await;
+    if let [Err(error), ..] = &answers[..]
+        && answers.iter().all(Result::is_err)
+    {
         let reason = format!(
-            "no apiserver answers at the addresses of the Service `kubernetes` ({}), as with a firewall or a hosted \
-             control plane",
-            list(addresses)
+            "no apiserver answers at the addresses of the Service `kubernetes` ({}; at the first, {})",
+            list(addresses),
+            printable(&format!("{error:#}"))
         );
         return Err((
             reason,
-            "let this node reach the apiservers directly, or name them in the setting service-endpoints",
+            "if a firewall or a hosted control plane keeps this node from the apiservers, let it reach them \
+             directly, or name them in the setting service-endpoints",
         ));
     }
     // Skip servers that are down or belong to another cluster: the agent sends them no clients.
-    let answering = addresses.iter().zip(answers).filter(|(_, answer)| *answer);
+    let answering = addresses
+        .iter()
+        .zip(answers)
+        .filter(|(_, answer)| answer.is_ok());
     let inspections =
         answering.map(async |(address, _)| (address, inspect(ca, *address, name).await));
     for (address, inspection) in join_all(inspections).await {
-        if let Some(as_client) = inspection
+        if let Ok(as_client) = inspection
             && let Some(problem) = as_client.rejection
         {
             let reason =
@@ -154,12 +166,17 @@ pub(super) async fn apiservers(
 
 /// Whether an apiserver of the cluster answers at this address.
 pub(super) async fn is_apiserver(ca: &[u8], address: SocketAddr) -> bool {
-    inspect(ca, address, APISERVER_NAME)
-        .await
-        .is_some_and(|found| found.rejection.is_none())
+    check_apiserver(ca, address).await.is_ok()
 }
 
-async fn inspect(ca: &[u8], address: SocketAddr, name: &str) -> Option<Inspection> {
-    let trust = Trust::of_client(Arc::new(SystemClock), Some(ca), None, name).ok()?;
-    trust.inspect(&RealNet, address, None).await.ok()
+async fn check_apiserver(ca: &[u8], address: SocketAddr) -> anyhow::Result<()> {
+    match inspect(ca, address, APISERVER_NAME).await?.rejection {
+        Some(problem) => bail!("the certificate is rejected: {problem}"),
+        None => Ok(()),
+    }
+}
+
+async fn inspect(ca: &[u8], address: SocketAddr, name: &str) -> anyhow::Result<Inspection> {
+    let trust = Trust::of_client(Arc::new(SystemClock), Some(ca), None, name)?;
+    trust.inspect(&RealNet, address, None).await
 }

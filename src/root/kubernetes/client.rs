@@ -26,7 +26,7 @@ use tower::{BoxError, ServiceBuilder};
 use super::kubeconfig::Kubeconfig;
 use super::transport::Transport;
 use crate::config::HostPort;
-use crate::probe::{LimitedVerifier, with_identity};
+use crate::probe::{LimitedVerifier, crypto_provider, with_identity};
 use crate::protection::ownership::DIRECT_PROTOCOL;
 
 pub(crate) struct Client {
@@ -143,11 +143,14 @@ fn tls(config: &Config) -> Result<ClientConfig> {
     );
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(ca.into_iter().map(CertificateDer::from));
-    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let provider = crypto_provider();
     let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider.clone())
         .build()
         .context("its certificate-authority is invalid")?;
-    let verifier = Arc::new(LimitedVerifier(verifier));
+    let builder = ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(LimitedVerifier(verifier)));
 
     let user = &config.auth_info;
     let key = user.client_key_data.as_ref().map(|key| key.expose_secret());
@@ -157,19 +160,16 @@ fn tls(config: &Config) -> Result<ClientConfig> {
         user.client_certificate.as_deref(),
     )?;
     let (Some(chain), Some(key)) = (chain, key) else {
-        // Discard the original error: it may quote a private key that an `exec` plugin has printed.
-        let tls = config.rustls_client_config().ok();
-        let mut tls = tls.context("the kubeconfig's CA, client certificate or key is invalid")?;
-        tls.dangerous().set_certificate_verifier(verifier);
-        return Ok(tls);
+        // Take the certificate of an `exec` plugin from kube, if there is one. Discard the original
+        // error: it may quote a private key that the plugin has printed.
+        let of_kube = config.rustls_client_config().ok();
+        let of_kube =
+            of_kube.context("the kubeconfig's CA, client certificate or key is invalid")?;
+        return Ok(builder.with_client_cert_resolver(of_kube.client_auth_cert_resolver));
     };
 
-    // Build the TLS config here, because kube rejects X.509 v1 client certificates.
+    // Load the certificate here, because kube rejects X.509 v1 client certificates.
     // `openssl x509 -req` creates such certificates, and apiservers accept them.
-    let builder = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()?
-        .dangerous()
-        .with_custom_certificate_verifier(verifier);
     let chain = CertificateDer::pem_slice_iter(&chain).map_while(Result::ok);
     let key = PrivateKeyDer::from_pem_slice(&key).context("the client key is not PEM")?;
     Ok(with_identity(builder, chain.collect(), key)?)
@@ -300,6 +300,17 @@ mod tests {
             config.rustls_client_config().is_err(),
             "kube accepts the certificate now, so our own code for it can go"
         );
+    }
+
+    #[test]
+    fn each_key_exchange_group_is_offered_with_any_credentials() {
+        for path in [None, Some("tests/certificates/version-1-client.pem")] {
+            let mut config = config("10.0.0.1:6443");
+            config.auth_info.client_certificate = path.map(String::from);
+            config.auth_info.client_key = path.map(String::from);
+            let offered = tls(&config).unwrap().crypto_provider().kx_groups.len();
+            assert_eq!(offered, rustls::crypto::aws_lc_rs::ALL_KX_GROUPS.len());
+        }
     }
 
     #[tokio::test]

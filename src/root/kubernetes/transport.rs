@@ -156,7 +156,8 @@ impl Transport {
             let stream = self
                 .tls
                 .connect(ServerName::try_from(name.to_owned())?, stream)
-                .await?;
+                .await
+                .context("the TLS handshake failed")?;
             ensure!(stream.get_ref().1.alpn_protocol() == Some(b"h2"), NO_HTTP2);
             let (connection, driver) = http2::Builder::new(TokioExecutor::new())
                 .timer(TokioTimer::new())

@@ -32,7 +32,7 @@ async fn each_misbehaviour_leads_to_its_state_and_status_names_the_reason() -> R
             "answers with an alert",
             &mode(ConnectionMode::Alert),
             "down",
-            "refused or closed",
+            "the TLS handshake failed: received fatal alert: HandshakeFailure",
         ),
         (
             "speaks plain HTTP",

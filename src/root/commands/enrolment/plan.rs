@@ -299,7 +299,10 @@ fn add_advice(error: anyhow::Error, node: &Enrolment) -> anyhow::Error {
          node first"
     } else if text.contains(NO_HTTP2) {
         "prismesh needs it: check whether the apiservers have --disable-http2-serving, or the load balancer terminates TLS"
-    } else if text.contains("cannot connect") && !text.contains("certificate") {
+    } else if text.contains("cannot connect")
+        && !text.contains("certificate")
+        && !text.contains("alert")
+    {
         "If the load balancer is down, give --apiserver IP:PORT"
     } else {
         return error;
