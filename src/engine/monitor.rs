@@ -528,7 +528,7 @@ impl Monitor {
             // The apiserver may be restarting. Record its readiness as `Down`. Otherwise its old
             // `Ready` would apply again as soon as its port reopens, while it is still starting.
             Refused | HandshakeFailed(_) | Closed => {
-                self.record_readiness(now, sent, ApiserverState::Down)
+                self.record_readiness(now, sent, ApiserverState::Down);
             }
             // Do not reject a configured endpoint for answering without TLS: it may be a load
             // balancer that briefly serves a plaintext error page.

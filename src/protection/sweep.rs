@@ -138,7 +138,7 @@ struct TrackedConnection {
 
 /// Exponential backoff for resetting connections that bypassed a working redirect. Resets are
 /// useless if the clients bypass it again when they reconnect.
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Retries {
     last: Moment,
     backoff: Duration,
@@ -168,7 +168,7 @@ impl Retries {
     }
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Sweep {
     /// The connections of the last scan.
     connections: BTreeMap<Inode, TrackedConnection>,

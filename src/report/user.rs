@@ -61,8 +61,9 @@ pub(crate) fn entries(path: &str) -> Vec<(String, u32, String)> {
         [name, _, id, fourth, ..] => Some((name.to_owned(), id.parse().ok()?, fourth.to_owned())),
         _ => None,
     };
-    fs::read_to_string(path)
-        .unwrap_or_default()
+    // A user's full name can have another encoding than UTF-8.
+    let text = fs::read(path).unwrap_or_default();
+    String::from_utf8_lossy(&text)
         .lines()
         .filter_map(entry)
         .collect()

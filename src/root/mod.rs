@@ -14,17 +14,3 @@ mod pods;
 mod problems;
 mod redirect;
 pub(crate) mod service;
-
-/// Runs blocking work on a new thread, which ends with the work. Unlike a thread of tokio's pool, it
-/// may change its namespace, and may hang without keeping the process from exiting.
-async fn on_own_thread<T: Send + 'static>(
-    work: impl FnOnce() -> T + Send + 'static,
-) -> std::io::Result<T> {
-    let (sender, result) = tokio::sync::oneshot::channel();
-    let runtime = tokio::runtime::Handle::current();
-    std::thread::Builder::new().spawn(move || {
-        let _context = runtime.enter();
-        let _ = sender.send(work());
-    })?;
-    result.await.map_err(std::io::Error::other)
-}

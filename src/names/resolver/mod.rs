@@ -14,7 +14,7 @@ use hickory_resolver::proto::op::Query;
 use hickory_resolver::proto::rr::{Name, Record, RecordType};
 use tokio::time::timeout;
 
-use crate::world::real::open_regular;
+use crate::world::real::{on_own_thread, open_regular};
 use crate::world::{BoxFuture, Lookup, Resolver};
 
 mod conf;
@@ -40,34 +40,52 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Limits how many addresses a DNS answer can make the agent ping and the root service redirect.
 const MAX_ADDRESSES_PER_FAMILY: usize = 16;
 
+/// Why a look-up has no result.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum LookupError {
+    /// This process cannot read one of the resolver's files. That says nothing about the name,
+    /// which other programs may still resolve.
+    #[error("cannot read {0}: {1}")]
+    Unreadable(&'static str, io::Error),
+    /// The name servers know no address for the name, or do not answer.
+    #[error(transparent)]
+    NoAddress(io::Error),
+}
+
 /// Resolves names as configured on this machine.
 pub struct SystemResolver;
 
 impl Resolver for SystemResolver {
     fn lookup<'a>(&'a self, name: &'a str) -> BoxFuture<'a, io::Result<Lookup>> {
-        Box::pin(async move {
-            let key = name.trim_end_matches('.').to_ascii_lowercase();
-            // `localhost` and `*.localhost` mean loopback, and are never sent to DNS (RFC 6761).
-            let is_localhost = key.rsplit('.').next() == Some("localhost");
-            let find = move |file| hosts::find_addresses(key.as_bytes(), BufReader::new(file));
-            let mut addrs = read("/etc/hosts", find).await?;
-            if addrs.is_empty() && is_localhost {
-                addrs = vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
-            }
-            if addrs.is_empty() {
-                return ask_name_servers(RESOLV_CONF, name).await;
-            }
-            Ok(Lookup {
-                addrs: normalise(addrs),
-                ttl: 2 * MIN_TTL,
-                complete: true,
-            })
-        })
+        Box::pin(async { look_up_name(name).await.map_err(io::Error::other) })
     }
 }
 
+/// Looks into `/etc/hosts`, and then asks this machine's name servers.
+pub(crate) async fn look_up_name(name: &str) -> Result<Lookup, LookupError> {
+    let key = name.trim_end_matches('.').to_ascii_lowercase();
+    // `localhost` and `*.localhost` mean loopback, and are never sent to DNS (RFC 6761).
+    let is_localhost = key.rsplit('.').next() == Some("localhost");
+    let find = move |file| hosts::find_addresses(key.as_bytes(), BufReader::new(file));
+    let mut addrs = read("/etc/hosts", find).await?;
+    if addrs.is_empty() && is_localhost {
+        addrs = vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
+    }
+    if addrs.is_empty() {
+        return ask_name_servers(RESOLV_CONF, name).await;
+    }
+    Ok(Lookup {
+        addrs: normalise(addrs),
+        ttl: 2 * MIN_TTL,
+        complete: true,
+    })
+}
+
 /// Asks the name servers that the file `resolv_conf` lists, without looking into `/etc/hosts`.
-pub(crate) async fn ask_name_servers(resolv_conf: &'static str, name: &str) -> io::Result<Lookup> {
+pub(crate) async fn ask_name_servers(
+    resolv_conf: &'static str,
+    name: &str,
+) -> Result<Lookup, LookupError> {
     let text = read(resolv_conf, conf::read).await?;
     let conf = Conf::parse(&text, conf::own_domain().as_deref());
     let search = async {
@@ -84,7 +102,10 @@ pub(crate) async fn ask_name_servers(resolv_conf: &'static str, name: &str) -> i
         }
         Err(failure)
     };
-    timeout(LOOKUP_TIMEOUT, search).await?
+    let answer = timeout(LOOKUP_TIMEOUT, search).await;
+    answer
+        .unwrap_or_else(|elapsed| Err(elapsed.into()))
+        .map_err(LookupError::NoAddress)
 }
 
 async fn ask_both_families(conf: &Conf, name: &Name) -> io::Result<Vec<Record>> {
@@ -143,19 +164,22 @@ fn normalise(addrs: Vec<IpAddr>) -> Vec<IpAddr> {
         .collect()
 }
 
-/// Reads and parses a file on a blocking thread. As in Go, a file that cannot be opened counts as
-/// empty. There is no timeout, because each retry on a hung file system would block another thread.
-#[expect(
-    clippy::disallowed_methods,
-    reason = "the real seam: blocking work belongs on a thread of its own"
-)]
+/// Reads and parses a file on another thread. As in Go, a file that is missing or forbidden counts as
+/// empty, and so does one that is no regular file, such as `/dev/null`. There is no timeout, because
+/// each retry on a hung file system would block another thread.
 async fn read<T: Default + Send + 'static>(
     path: &'static str,
     parse: impl FnOnce(File) -> io::Result<T> + Send + 'static,
-) -> io::Result<T> {
-    let read = move || open_regular(path.as_ref(), 0).map_or(Ok(T::default()), parse);
-    let parsed = tokio::task::spawn_blocking(read).await?;
-    parsed.map_err(|error| io::Error::other(format!("cannot read {path}: {error}")))
+) -> Result<T, LookupError> {
+    use io::ErrorKind::{InvalidInput, NotFound, PermissionDenied};
+    let parsed = on_own_thread(move || match open_regular(path.as_ref(), 0) {
+        Err(error) if matches!(error.kind(), NotFound | PermissionDenied | InvalidInput) => {
+            Ok(T::default())
+        }
+        opened => parse(opened?),
+    });
+    let parsed = parsed.await.flatten();
+    parsed.map_err(|error| LookupError::Unreadable(path, error))
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ use anyhow::bail;
 use futures_util::future::join_all;
 
 use crate::config::HostPort;
+use crate::names::LookupError;
 use crate::probe::{Inspection, Trust};
 use crate::protection::verdict::EXCLUSION;
 use crate::root::kubernetes::APISERVER_NAME;
@@ -19,6 +20,25 @@ use crate::world::real::{RealNet, SystemClock};
 
 /// Why an endpoint must not be redirected, and the remedy to show to the operator.
 pub(super) type Objection = (String, &'static str);
+
+/// Why the checks have not approved an endpoint.
+pub(super) enum NoEndpoint {
+    Refused(Objection),
+    /// This process cannot look a name up. That must not change the last decision.
+    Unchecked(LookupError),
+}
+
+impl From<Objection> for NoEndpoint {
+    fn from(objection: Objection) -> NoEndpoint {
+        NoEndpoint::Refused(objection)
+    }
+}
+
+impl From<LookupError> for NoEndpoint {
+    fn from(error: LookupError) -> NoEndpoint {
+        NoEndpoint::Unchecked(error)
+    }
+}
 
 /// The remedy if the Service `kubernetes` does not list the apiservers.
 pub(super) const LIST_APISERVERS: &str = "with k0s, give the controllers --disable-components=endpoint-reconciler; \
@@ -87,7 +107,7 @@ pub(super) async fn load_balancer(
 pub(super) async fn setting_covers_kubelet(
     setting: &str,
     kubelet: &HostPort,
-) -> Result<(), Objection> {
+) -> Result<(), NoEndpoint> {
     // Skip an invalid value here, because config validation reports it.
     let Ok(setting) = setting.parse::<HostPort>() else {
         return Ok(());
@@ -96,7 +116,7 @@ pub(super) async fn setting_covers_kubelet(
     if setting == *kubelet {
         return Ok(());
     }
-    let (redirected, used) = (resolve(&setting).await, resolve(kubelet).await);
+    let (redirected, used) = (resolve(&setting).await?, resolve(kubelet).await?);
     if redirected.is_empty()
         || used.is_empty()
         || used.iter().any(|address| redirected.contains(address))
@@ -106,7 +126,8 @@ pub(super) async fn setting_covers_kubelet(
     Err((
         format!("kubelet uses {kubelet}, but the setting `redirect` names {setting}"),
         "remove that setting",
-    ))
+    )
+        .into())
 }
 
 /// Fails if no apiserver answers at `addresses`, or if an apiserver's certificate is not valid for

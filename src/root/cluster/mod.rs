@@ -11,7 +11,7 @@ use anyhow::Result;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
-use self::checks::Objection;
+use self::checks::NoEndpoint;
 pub(crate) use self::endpoint::ClusterEndpoint;
 use self::endpoint::{LocatedServer, Location};
 use super::node::resolve::resolve;
@@ -19,6 +19,7 @@ use super::node::state::{Enrolment, File};
 use crate::config::{ConfiguredEndpoint, HostPort, Settings};
 use crate::engine::allowlist::Allowlist;
 use crate::engine::policy::MAX_SERVICE_ENDPOINTS;
+use crate::names::LookupError;
 use crate::protection::verdict::Finding;
 use crate::root::keys::secret::Shared;
 use crate::root::kubernetes::Kubeconfig;
@@ -84,8 +85,8 @@ pub(crate) struct ClusterInputs<'a> {
 
 impl Cluster {
     /// Loads the cluster state saved on disk; empty if the file is missing or damaged.
-    pub(crate) fn last_known() -> Cluster {
-        File::Cluster.read_json().ok().flatten().unwrap_or_default()
+    pub(crate) fn last_known() -> Result<Cluster> {
+        Ok(File::Cluster.read_unless_damaged()?.unwrap_or_default())
     }
 
     pub(crate) fn to_json(&self) -> Result<Vec<u8>> {
@@ -122,34 +123,39 @@ impl Cluster {
         enrolment: &Enrolment,
         kubeconfig: &Kubeconfig,
         operator: &Settings,
-    ) -> Option<HostPort> {
-        let (server, location) = self.locate(kubeconfig.server.clone(), operator).await;
+    ) -> Result<Option<HostPort>> {
+        let (server, location) = self.locate(kubeconfig.server.clone(), operator).await?;
         // Prefer kubelet's server to the saved endpoint, which is stale after the cluster has moved.
         if location == Location::Remote && !enrolment.is_pod() {
-            return Some(server);
+            return Ok(Some(server));
         }
         if let Some(redirected) = self.endpoint.server() {
-            return Some(redirected);
+            return Ok(Some(redirected));
         }
         if location != Location::Listener && self.endpoint != ClusterEndpoint::Listener {
-            return Some(server);
+            return Ok(Some(server));
         }
-        let load_balancer = operator.load_balancers.as_ref()?.first()?;
-        Some(load_balancer.parse::<ConfiguredEndpoint>().ok()?.address)
+        let first = operator.load_balancers.iter().flatten().next();
+        let load_balancer = first.and_then(|text| text.parse::<ConfiguredEndpoint>().ok());
+        Ok(load_balancer.map(|endpoint| endpoint.address))
     }
 
-    pub(crate) async fn update(&mut self, inputs: &ClusterInputs<'_>) {
+    /// # Errors
+    /// This process cannot look a name up. The state is then incomplete, and must not be saved.
+    pub(crate) async fn update(&mut self, inputs: &ClusterInputs<'_>) -> Result<()> {
         self.follow_list(&inputs.objects.listed, inputs.operator);
         self.find_own_apiserver(&inputs.kubeconfig.ca).await;
         self.cluster_ip = inputs.objects.cluster_ip.or(self.cluster_ip);
         self.endpoint = match self.find_endpoint(inputs).await {
             Ok(endpoint) => endpoint,
-            Err((reason, remedy)) => ClusterEndpoint::Refused {
+            Err(NoEndpoint::Unchecked(error)) => return Err(error.into()),
+            Err(NoEndpoint::Refused((reason, remedy))) => ClusterEndpoint::Refused {
                 reason,
                 remedy: remedy.to_owned(),
             },
         };
         self.tls_server_name = inputs.kubeconfig.tls_server_name();
+        Ok(())
     }
 
     /// Finds this node's apiserver among the endpoints of the Service `kubernetes`. A new address
@@ -262,7 +268,7 @@ impl Cluster {
     async fn find_endpoint(
         &self,
         inputs: &ClusterInputs<'_>,
-    ) -> Result<ClusterEndpoint, Objection> {
+    ) -> Result<ClusterEndpoint, NoEndpoint> {
         let ClusterInputs {
             enrolment,
             kubeconfig,
@@ -276,19 +282,22 @@ impl Cluster {
         {
             let reason = "this is OpenShift, whose apiservers have another certificate and CA for each name, and whose \
                           nodes only its own operators may change";
-            return Err((reason.into(), "do not use prismesh in this cluster"));
+            return Err(NoEndpoint::Refused((
+                reason.into(),
+                "do not use prismesh in this cluster",
+            )));
         }
         if kubeconfig.has_proxy_url && !enrolment.choices.no_redirect {
             let reason = "kubelet's kubeconfig has a proxy-url, so its connections would bypass the redirect";
-            return Err((
+            return Err(NoEndpoint::Refused((
                 reason.into(),
                 "remove proxy-url, or protect only pods with --pods --no-redirect",
-            ));
+            )));
         }
 
         let mut kubelet = None;
         if !enrolment.is_pod() {
-            kubelet = Some(self.locate(kubeconfig.server.clone(), operator).await);
+            kubelet = Some(self.locate(kubeconfig.server.clone(), operator).await?);
         }
         if let Some(setting) = &operator.redirect {
             if let Some((server, Location::Remote)) = &kubelet {
@@ -300,7 +309,7 @@ impl Cluster {
             return Ok(ClusterEndpoint::Listener);
         }
         let has_local_proxy = matches!(kubelet, Some((_, Location::Loopback)));
-        let published = self.published(inputs, has_local_proxy).await;
+        let published = self.published(inputs, has_local_proxy).await?;
         match endpoint::choose(kubelet, published, self.own_apiserver.is_some()) {
             Ok(_) | Err(ClusterEndpoint::Unknown) if enrolment.choices.no_redirect => {
                 Ok(ClusterEndpoint::Declined)
@@ -316,37 +325,44 @@ impl Cluster {
         &self,
         inputs: &ClusterInputs<'_>,
         has_local_proxy: bool,
-    ) -> Option<LocatedServer> {
+    ) -> Result<Option<LocatedServer>, LookupError> {
         if let Some(server) = inputs.objects.kube_proxy_server() {
-            let kube_proxy = self.locate(server, inputs.operator).await;
+            let kube_proxy = self.locate(server, inputs.operator).await?;
             // If kube-proxy points at the agent's listener, look for the load balancer's address in
             // `cluster-info` instead, because other clients may still use it. With `--no-redirect`,
             // that is needed only in a pod, where prismesh cannot see kubelet's server.
             let points_all = inputs.enrolment.choices.no_redirect && !inputs.enrolment.is_pod();
             if kube_proxy.1 != Location::Listener || points_all {
-                return Some(kube_proxy);
+                return Ok(Some(kube_proxy));
             }
         }
-        let server = inputs
+        let Some(server) = inputs
             .objects
             .cluster_info_server()
-            .or(self.endpoint.server())?;
+            .or(self.endpoint.server())
+        else {
+            return Ok(None);
+        };
         // If kubelet uses a proxy on loopback and `server` is an apiserver's own address, ignore
         // `server`. kubespray sets up clusters like that: it writes its first apiserver into
         // `cluster-info`, but no client uses that address.
         if has_local_proxy
             && resolve(&server)
-                .await
+                .await?
                 .iter()
                 .any(|address| self.apiservers().contains(address))
         {
-            return None;
+            return Ok(None);
         }
-        Some(self.locate(server, inputs.operator).await)
+        Ok(Some(self.locate(server, inputs.operator).await?))
     }
 
-    async fn locate(&self, server: HostPort, operator: &Settings) -> LocatedServer {
-        let addresses = resolve(&server).await;
+    async fn locate(
+        &self,
+        server: HostPort,
+        operator: &Settings,
+    ) -> Result<LocatedServer, LookupError> {
+        let addresses = resolve(&server).await?;
         let listeners = Settings::fixed_defaults()
             .overlay(operator)
             .values("listen");
@@ -363,7 +379,7 @@ impl Cluster {
             [only] if is_own_address(only) => Location::OwnAddress,
             _ => Location::Remote,
         };
-        (server, location)
+        Ok((server, location))
     }
 
     /// Decides whether connections to `server` may be redirected to the agent.
@@ -371,12 +387,12 @@ impl Cluster {
         &self,
         server: &HostPort,
         inputs: &ClusterInputs<'_>,
-    ) -> Result<ClusterEndpoint, Objection> {
-        let (addresses, apiservers) = (resolve(server).await, self.apiservers());
+    ) -> Result<ClusterEndpoint, NoEndpoint> {
+        let (addresses, apiservers) = (resolve(server).await?, self.apiservers());
         let operator = inputs.operator;
         let relies_on_list = operator.static_endpoints.is_none();
         if relies_on_list && apiservers.is_empty() && !self.excluded.is_empty() {
-            return Err(checks::excluded(&self.excluded));
+            return Err(checks::excluded(&self.excluded).into());
         }
         // Hosted control planes are unsupported, and are refused below. A cluster is certainly not
         // hosted if this node runs an apiserver, if the operator has set `service-endpoints`, or if
@@ -402,7 +418,7 @@ impl Cluster {
                     "the Service `kubernetes` lists only the endpoint {server} itself, as with a hosted control plane or \
                      a single apiserver, so clients have nowhere else to go"
                 );
-                return Err((reason, checks::LIST_APISERVERS));
+                return Err(NoEndpoint::Refused((reason, checks::LIST_APISERVERS)));
             }
             if relies_on_list {
                 let ca = &inputs.kubeconfig.ca;
@@ -418,10 +434,10 @@ impl Cluster {
                     "other sites may share port 443 of {server}, and their clients on this node would depend on the \
                      agent, or reach an apiserver if they send no TLS name"
                 );
-                return Err((
+                return Err(NoEndpoint::Refused((
                     reason,
                     "if there are no such sites, or all their clients send a name, give --dedicated-port (the chart's dedicatedPort)",
-                ));
+                )));
             }
             let has_answered =
                 checks::load_balancer(&inputs.kubeconfig.ca, server, &addresses).await?;
@@ -431,10 +447,10 @@ impl Cluster {
             if !has_answered && matches!(self.endpoint, ClusterEndpoint::Refused { .. }) {
                 let reason =
                     format!("the load balancer {server} does not answer, and cannot be checked");
-                return Err((
+                return Err(NoEndpoint::Refused((
                     reason,
                     "repair it, or run `prismesh enable`, or replace the chart's pod",
-                ));
+                )));
             }
         }
         if lists_only_endpoint && (apiservers.len() == 1 || !is_self_managed) {

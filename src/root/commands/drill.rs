@@ -178,9 +178,9 @@ async fn wait_for_recovery(addresses: &[SocketAddr]) {
 
 /// The load balancer's addresses: those that its name has now, and those that are still redirected.
 async fn addresses_to_cut(host: &HostPort, status: &Status) -> Result<Vec<SocketAddr>> {
-    let mut addresses = real::routable(resolve(host).await);
+    let mut addresses = real::routable(resolve(host).await?);
     ensure!(!addresses.is_empty(), "{host} has no address");
-    let redirected = active_addresses().into_iter();
+    let redirected = active_addresses()?.into_iter();
     addresses.extend(redirected.map(|ip| SocketAddr::new(ip, host.port)));
     addresses.sort();
     addresses.dedup();
@@ -220,7 +220,7 @@ async fn check_kubelet_is_cut(addresses: &[SocketAddr], status: &Status) -> Resu
     if let Some(kubelet) = Process::kubelet() {
         kubelet.check_no_proxy(server)?;
     }
-    for address in resolve(server).await {
+    for address in resolve(server).await? {
         ensure!(
             addresses.contains(&address)
                 || real::is_own_address(address)

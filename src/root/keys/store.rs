@@ -9,7 +9,7 @@ use super::secret::{SealingKey, Shared};
 use crate::gossip::crypto::Keyring;
 use crate::root::kubernetes::{Client, Stored, explain, objects};
 use crate::root::node::installers::{SERVICE_ACCOUNT_KEYS, first_existing};
-use crate::root::node::state::{ApiAccess, Enrolment, File, is_deleted, read_settings};
+use crate::root::node::state::{ApiAccess, Enrolment, File, is_deleted, last_agent_settings};
 
 /// Reads and writes the Kubernetes Secret that holds the cluster's gossip keys.
 pub(crate) struct SecretStore {
@@ -92,16 +92,16 @@ pub(crate) fn usable(secret: &Secret, node: &Enrolment) -> Result<Option<Shared>
     };
     // On a control-plane node, reject a Secret that cannot be decrypted. It may be forged, and must
     // not overwrite this node's copy of the keys, which is needed to repair the Secret.
-    if signing_keyring().is_some() {
+    if signing_keyring()?.is_some() {
         shared.keyring(sealing_key(node)?.as_ref())?;
     }
     Ok(Some(shared))
 }
 
 /// The agent's current keyring, if it can sign gossip records. A worker's keyring cannot.
-pub(crate) fn signing_keyring() -> Option<Keyring> {
-    let agent = read_settings(&File::Agent.path()).ok()?;
-    Keyring::parse_for(agent.keyring_data?.as_bytes(), true).ok()
+pub(crate) fn signing_keyring() -> Result<Option<Keyring>> {
+    let text = last_agent_settings()?.keyring_data;
+    Ok(text.and_then(|text| Keyring::parse_for(text.as_bytes(), true).ok()))
 }
 
 /// The key that decrypts the signing keyring in the Secret; [`None`] if this node lacks it, as
@@ -123,6 +123,10 @@ pub(crate) fn sealing_key(node: &Enrolment) -> Result<Option<SealingKey>> {
 /// Computes what the Secret with the gossip keys should contain. If the Secret is unusable, its
 /// content is rebuilt from this node's signing keyring. See [`Shared::repaired`].
 pub(crate) fn repaired(secret: &Secret, key: &SealingKey) -> Result<Option<Shared>> {
-    let cluster = copy().ok().flatten().map(|copy| copy.cluster);
-    Shared::repaired(secret, key, cluster.zip(signing_keyring()))
+    let saved = File::Secret.read_unless_damaged()?.unwrap_or_default();
+    let cluster = Shared::parse(&saved)
+        .ok()
+        .flatten()
+        .map(|copy| copy.cluster);
+    Shared::repaired(secret, key, cluster.zip(signing_keyring()?))
 }

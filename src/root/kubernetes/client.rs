@@ -4,11 +4,13 @@
 //! verifies completely, whatever the kubeconfig says.
 
 use std::net::SocketAddr;
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use futures_util::FutureExt as _;
 use hyper::StatusCode;
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::authentication::v1::SelfSubjectReview;
@@ -72,6 +74,7 @@ impl Client {
             tls,
         ));
         let service = ServiceBuilder::new()
+            .map_future(without_panic)
             .layer(config.base_uri_layer())
             .option_layer(config.auth_layer().map_err(explain)?)
             .map_err(|error: anyhow::Error| BoxError::from(format!("{error:#}")))
@@ -129,6 +132,20 @@ impl Client {
             .map_err(explain)?
             .status
             .is_some_and(|status| status.allowed))
+    }
+}
+
+/// kube renews the token of an `exec` plugin in tokio's pool, which panics if it cannot start a
+/// thread. This makes only the request fail.
+async fn without_panic<T>(
+    request: impl Future<Output = Result<T, BoxError>>,
+) -> Result<T, BoxError> {
+    match AssertUnwindSafe(request).catch_unwind().await {
+        Ok(response) => response,
+        Err(panic) => {
+            let message = panic.downcast::<String>().unwrap_or_default();
+            Err(format!("the API client has panicked: {message}").into())
+        }
     }
 }
 
@@ -311,6 +328,23 @@ mod tests {
             let offered = tls(&config).unwrap().crypto_provider().kx_groups.len();
             assert_eq!(offered, rustls::crypto::aws_lc_rs::ALL_KX_GROUPS.len());
         }
+    }
+
+    #[test]
+    fn a_token_that_cannot_be_renewed_without_a_thread_is_an_error() {
+        let expired =
+            r#"{"status": {"token": "a", "expirationTimestamp": "2000-01-01T00:00:00Z"}}"#;
+        let exec = serde_json::json!({"command": "echo", "args": [expired]});
+        let mut config = config("127.0.0.1:1");
+        config.auth_info.exec = Some(serde_json::from_value(exec).unwrap());
+        // No thread with such a stack can start.
+        let mut runtime = tokio::runtime::Builder::new_current_thread();
+        let runtime = runtime.enable_all().thread_stack_size(1 << 60).build();
+        let error = runtime.unwrap().block_on(async {
+            let client = Client::new(&Kubeconfig::new(config).unwrap(), &[]).unwrap();
+            explain(client.kube.apiserver_version().await.unwrap_err())
+        });
+        assert!(error.to_string().contains("thread"), "{error}");
     }
 
     #[tokio::test]

@@ -116,10 +116,12 @@ impl Transport {
     }
 
     async fn connect(&self) -> Result<Connection> {
-        let addresses = resolve(&self.server).await;
-        let problem = match self.connect_to_any(&addresses, &self.server_name).await {
-            Ok(connection) => return Ok(connection),
-            Err(error) => error.unwrap_or_else(|| anyhow!("its name cannot be resolved")),
+        let problem = match resolve(&self.server).await {
+            Ok(addresses) => match self.connect_to_any(&addresses, &self.server_name).await {
+                Ok(connection) => return Ok(connection),
+                Err(error) => error.unwrap_or_else(|| anyhow!("its name cannot be resolved")),
+            },
+            Err(error) => error.into(),
         };
         self.connect_to_any(&self.apiservers, APISERVER_NAME)
             .await

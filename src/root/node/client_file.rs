@@ -68,11 +68,12 @@ impl ClientFile {
 
     /// Resolves the kubeconfig's `server`, and returns the first address whose connections would
     /// arrive at one of `listeners`. [`None`] if the kubeconfig does not point at them.
-    pub(crate) async fn find_server(&self, listeners: &[SocketAddr]) -> Option<SocketAddr> {
-        let servers = resolve(&self.address()?).await;
-        servers
-            .into_iter()
-            .find(|&server| reaches(server, listeners))
+    pub(crate) async fn find_server(&self, listeners: &[SocketAddr]) -> Result<Option<SocketAddr>> {
+        let Some(address) = self.address() else {
+            return Ok(None);
+        };
+        let mut servers = resolve(&address).await?.into_iter();
+        Ok(servers.find(|&server| reaches(server, listeners)))
     }
 
     /// Replaces the file atomically, unless another program has changed the file since it was read.
@@ -152,7 +153,7 @@ mod tests {
             let text = format!("clusters: [{{cluster: {{server: 'https://{server}'}}}}]");
             fs::write(&path, text)?;
             let file = ClientFile::read(&path)?;
-            let found = file.find_server(&[listener.parse()?]).await;
+            let found = file.find_server(&[listener.parse()?]).await?;
             assert_eq!(found.is_some(), expected, "{server} and {listener}");
         }
         Ok(())

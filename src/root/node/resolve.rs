@@ -3,17 +3,21 @@
 use std::net::SocketAddr;
 
 use crate::config::{Host, HostPort};
-use crate::names::SystemResolver;
-use crate::world::Resolver as _;
+use crate::names::{LookupError, look_up_name};
 
-/// All addresses of a host; none if its name cannot be resolved.
-pub(crate) async fn resolve(HostPort { host, port }: &HostPort) -> Vec<SocketAddr> {
+/// All addresses of a host; none if DNS does not resolve its name.
+///
+/// # Errors
+/// This process cannot look the name up, so its addresses are unknown.
+pub(crate) async fn resolve(
+    HostPort { host, port }: &HostPort,
+) -> Result<Vec<SocketAddr>, LookupError> {
     let ips = match host {
         Host::Ip(ip) => vec![*ip],
-        Host::Name(name) => match SystemResolver.lookup(name).await {
-            Ok(lookup) => lookup.addrs,
-            Err(_) => Vec::new(),
+        Host::Name(name) => match look_up_name(name).await {
+            Err(LookupError::NoAddress(_)) => Vec::new(),
+            answer => answer?.addrs,
         },
     };
-    ips.into_iter().map(|ip| (ip, *port).into()).collect()
+    Ok(ips.into_iter().map(|ip| (ip, *port).into()).collect())
 }

@@ -21,9 +21,8 @@ use crate::admin::Status;
 use crate::config::{AGENT_FILE, Config, MAX_FILE_BYTES, Settings, Sources};
 use crate::world::real::{Files, Place};
 
-/// A channel with the agent's current configuration; [`None`] while the config file is missing or
-/// invalid. The reconcile loop sends a value whenever it rereads its files, even if nothing
-/// changed.
+/// A channel with the agent's current configuration; [`None`] until a valid one has been read. The
+/// reconcile loop sends a value whenever it has reread its files, even if nothing changed.
 pub(crate) type Reloads = tokio::sync::watch::Receiver<Option<Config>>;
 
 pub(crate) const DIRECTORY: &str = "/var/lib/prismesh-root";
@@ -115,6 +114,13 @@ impl File {
         };
         serde_json::from_slice(&json)
             .with_context(|| format!("{} is damaged; run `prismesh enable`", self.path()))
+    }
+
+    /// Like [`File::read_json`], but damaged content counts as no file, so that the caller can replace
+    /// it. A failed read is still an error: the content may be valid.
+    pub(crate) fn read_unless_damaged<T: DeserializeOwned>(self) -> Result<Option<T>> {
+        let json = self.read()?.unwrap_or_default();
+        Ok(serde_json::from_slice(&json).ok())
     }
 
     /// Whether the file has exactly `content`, the expected permissions and the agent's `group`. If
@@ -229,6 +235,12 @@ pub(crate) async fn agent_config() -> Result<Config> {
 /// Fetches the local agent's status over its Unix socket.
 pub(crate) async fn agent_status() -> Result<Status> {
     super::status::ask(&agent_config().await?).await
+}
+
+/// The settings that the root service last gave the agent; none if that file is missing or damaged.
+pub(crate) fn last_agent_settings() -> Result<Settings> {
+    let text = File::Agent.read()?.unwrap_or_default();
+    Ok(Settings::from_yaml(AGENT_FILE.as_ref(), &text).unwrap_or_default())
 }
 
 /// The settings in a file; none if the file does not exist.

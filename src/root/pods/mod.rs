@@ -60,7 +60,6 @@ pub(super) async fn run(
             )
             .await
         };
-        // Ignore an invalid configuration (`None`): the agent also keeps its last valid one.
         let differs =
             |new: &Option<Config>| new.as_ref().is_some_and(|new| new.steer_pods != cluster_ip);
         tokio::select! {

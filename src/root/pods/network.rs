@@ -25,6 +25,9 @@ pub(crate) enum Obstacle {
     OwnNat,
     #[error("{0}")]
     Failed(String),
+    /// The root service could not begin its visit. Unlike the others, this is not the pod's doing.
+    #[error("{0}")]
+    NoThread(String),
 }
 
 /// Why the pod in this network namespace cannot be protected; `None` if it can. Sends no packet,

@@ -23,10 +23,12 @@ use super::plan::SteeringPlan;
 use super::rules;
 use crate::protection::sweep::MAX_LOST_RESETS;
 use crate::protection::verdict::Finding;
-use crate::root::on_own_thread;
+use crate::root::problems::SHORTAGE_REMEDY;
 use crate::root::redirect::reset::{reset, send_syn};
 use crate::root::redirect::{MAX_SOCKETS, conntrack};
 use crate::support::token_bucket::TokenBucket;
+use crate::world::connection_error::is_shortage;
+use crate::world::real::on_own_thread;
 use crate::world::real::sock_diag::Socket;
 
 /// While an apiserver is failing, the root service looks for new pods this often. A container takes
@@ -134,14 +136,17 @@ impl Pod {
         };
         let (mut pod, own_plan) = (self.clone(), plan.clone());
         let visit = on_own_thread(move || (pod.carry_out(&own_plan), pod));
-        let result = visit.await.and_then(|(result, pod)| {
-            *self = pod;
-            result
-        });
-        if let Err(error) = result {
+        let result = match visit.await {
+            Ok((result, pod)) => {
+                *self = pod;
+                result.map_err(|error| Obstacle::Failed(error.to_string()))
+            }
+            Err(error) => Err(Obstacle::NoThread(error.to_string())),
+        };
+        if let Err(obstacle) = result {
             self.outcome = VisitOutcome {
                 address: self.outcome.address,
-                obstacle: Some(Obstacle::Failed(error.to_string())),
+                obstacle: Some(obstacle),
                 ..VisitOutcome::default()
             };
         }
@@ -150,7 +155,10 @@ impl Pod {
         let may_be_starting = self.outcome.address.is_none();
         // These problems are often temporary, so check again sooner to clear the warning.
         let warning_may_pass = self.outcome.has_unknown_apiserver
-            || matches!(self.outcome.obstacle, Some(Obstacle::Failed(_)));
+            || matches!(
+                self.outcome.obstacle,
+                Some(Obstacle::Failed(_) | Obstacle::NoThread(_))
+            );
         match (self.has_work(plan), may_be_starting) {
             (true, true) => POD_SEARCH_INTERVAL,
             (true, false) => POD_VISIT_INTERVAL,
@@ -507,6 +515,7 @@ pub(crate) async fn try_out(cluster_ip: SocketAddr) -> Result<(), Finding> {
         return Ok(());
     };
     let remedy = match error.kind() {
+        _ if is_shortage(&error) => SHORTAGE_REMEDY,
         io::ErrorKind::PermissionDenied => {
             "give the root service CAP_SYS_ADMIN, CAP_NET_ADMIN and CAP_NET_RAW, as `prismesh enable --pods` does"
         }

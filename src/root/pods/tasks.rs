@@ -19,6 +19,7 @@ use super::planner::Planner;
 use super::pod::{POD_SEARCH_INTERVAL, Pod, VisitOutcome};
 use crate::admin::status::PodStatus;
 use crate::protection::verdict::Finding;
+use crate::root::problems::SHORTAGE_REMEDY;
 use crate::support::text::printable;
 use crate::world::real::netlink;
 
@@ -107,9 +108,15 @@ impl Tasks {
         status
     }
 
-    /// Reports problems with the failover of pods. They are only warnings: an untrusted pod can
-    /// cause some of them, and must not be able to degrade the node's verdict.
+    /// Reports problems with the failover of pods. Those of single pods are only warnings: an
+    /// untrusted pod can cause them, and must not be able to degrade the node's verdict.
     pub(super) fn assess(&self) -> Result<()> {
+        for pod in self.pods.values() {
+            if let Some(Obstacle::NoThread(error)) = &pod.outcome.obstacle {
+                let reason = format!("pods are not protected: {error}");
+                bail!(Finding::degraded(reason, SHORTAGE_REMEDY));
+            }
+        }
         if self.pods.len() == 1 && netlink::has_peer_namespaces()? {
             bail!(Finding::warning(
                 format!(

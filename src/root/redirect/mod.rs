@@ -20,6 +20,8 @@ use crate::config::{Config, Host, HostPort, Listen, Settings};
 use crate::names::Resolved;
 use crate::protection::redirect::HEARTBEAT_EXPIRY;
 use crate::report::user::check_is_dedicated;
+use crate::root::problems::SHORTAGE_REMEDY;
+use crate::world::connection_error::is_shortage;
 use crate::world::real;
 use crate::world::real::sock_diag::Socket;
 use crate::world::real::socket_table::{Holder, holders, listening_users, peer_user};
@@ -92,7 +94,7 @@ impl Loader {
             None => Vec::new(),
         });
         let is_unresolved = addresses.is_empty();
-        addresses.extend(addresses_in_use(config));
+        addresses.extend(addresses_in_use(config)?);
         let redirects = config.redirects(&addresses);
 
         let mut change = RulesChange::None;
@@ -100,7 +102,7 @@ impl Loader {
             let table = rules::table(family, &redirects, user);
             // If the load balancer's name does not resolve, keep the loaded table: it may still be
             // correct, and established connections need it.
-            if !is_unresolved || !table.is_loaded() {
+            if !is_unresolved || !table.is_loaded().map_err(|error| explain(&error))? {
                 change = change.max(self.apply(family, table).map_err(|error| explain(&error))?);
             }
         }
@@ -155,14 +157,14 @@ impl Loader {
 
 /// Whether an agent may still be serving redirected connections. A bound listener counts even if
 /// the redirect is inactive, because established connections outlive the redirect.
-pub(crate) fn is_in_use(config: &Config) -> bool {
-    config.listen.iter().any(is_bound) || !elements(rules::ACTIVE).is_empty()
+pub(crate) fn is_in_use(config: &Config) -> Result<bool> {
+    Ok(config.listen.iter().any(is_bound) || !active_addresses()?.is_empty())
 }
 
 /// Whether the nftables rules can be pointed at the new `listeners` without sending clients to a
 /// closed port. That is so if all of them are bound, or if no address is being redirected now.
-pub(crate) fn can_move_to(listeners: &[Listen]) -> bool {
-    elements(rules::ACTIVE).is_empty() || listeners.iter().all(is_bound)
+pub(crate) fn can_move_to(listeners: &[Listen]) -> Result<bool> {
+    Ok(listeners.iter().all(is_bound) || active_addresses()?.is_empty())
 }
 
 /// Fails if a user outside `expected` already listens on the agent's address. This keeps a package
@@ -214,32 +216,33 @@ pub(crate) fn describe() -> Result<String> {
 /// The addresses that the kernel redirects now. The caller keeps their rules even if the latest DNS
 /// answer omits them, because one answer may list only some of a name's addresses. Empty unless the
 /// `redirect` setting is a DNS name.
-fn addresses_in_use(config: &Config) -> Vec<SocketAddr> {
+fn addresses_in_use(config: &Config) -> Result<Vec<SocketAddr>> {
     let Some(HostPort {
         host: Host::Name(_),
         port,
     }) = config.redirect
     else {
-        return Vec::new();
+        return Ok(Vec::new());
     };
-    elements(rules::ACTIVE)
-        .into_iter()
-        .map(|ip| SocketAddr::new(ip, port))
-        .collect()
+    let active = active_addresses()?.into_iter();
+    Ok(active.map(|ip| SocketAddr::new(ip, port)).collect())
 }
 
 /// The addresses that the kernel redirects now, sorted.
-pub(crate) fn active_addresses() -> Vec<IpAddr> {
-    let mut addresses = elements(rules::ACTIVE);
+pub(crate) fn active_addresses() -> Result<Vec<IpAddr>> {
+    let mut addresses = elements(rules::ACTIVE)?;
     addresses.sort();
-    addresses
+    Ok(addresses)
 }
 
 /// The IPv4 and IPv6 addresses in the nftables set with this name.
-fn elements(set: &str) -> Vec<IpAddr> {
-    FAMILIES
-        .map(|family| Table::new(family).elements(set))
-        .concat()
+fn elements(set: &str) -> Result<Vec<IpAddr>> {
+    let mut addresses = Vec::new();
+    for family in FAMILIES {
+        let found = Table::new(family).elements(set);
+        addresses.extend(found.map_err(|error| explain(&error))?);
+    }
+    Ok(addresses)
 }
 
 /// Removes the rules. Returns whether there were any.
@@ -281,6 +284,7 @@ pub(crate) async fn connect_through(redirect: &Redirect, user: u32) -> Result<Tc
 
 fn explain(error: &std::io::Error) -> anyhow::Error {
     let advice = match error.kind() {
+        _ if is_shortage(error) => SHORTAGE_REMEDY,
         std::io::ErrorKind::PermissionDenied => "the root service needs CAP_NET_ADMIN",
         _ => {
             "the redirect needs Linux 5.10 with the modules nf_tables, nft_chain_nat, nft_ct, nft_nat \
@@ -288,5 +292,5 @@ fn explain(error: &std::io::Error) -> anyhow::Error {
              Without them, give --no-redirect and point clients at the agent"
         }
     };
-    anyhow::anyhow!("cannot change the nftables rules: {error}; {advice}")
+    anyhow::anyhow!("cannot read or change the nftables rules: {error}; {advice}")
 }

@@ -19,15 +19,15 @@ use crate::agent::reporting::root_problems::Counts;
 use crate::engine::Moment;
 use crate::protection::sweep::{ClientPath, ClientSocket, Inode, Orders, Phase, Scan, Sweep};
 use crate::protection::verdict::{Finding, Level};
-use crate::root::on_own_thread;
 use crate::support::text::list;
+use crate::world::real::on_own_thread;
 use crate::world::real::sock_diag::Socket;
 
 const MAX_NAMED_USERS: usize = 5;
-const NO_SOCK_DIAG: &str = "cannot list the sockets, which needs the kernel's module tcp_diag";
-const NO_CONNTRACK: &str =
-    "cannot read conntrack, which needs the kernel's module nf_conntrack_netlink";
+const NO_SOCK_DIAG: &str = "cannot list the sockets with the kernel's module tcp_diag";
+const NO_CONNTRACK: &str = "cannot read conntrack with the kernel's module nf_conntrack_netlink";
 
+#[derive(Clone)]
 pub(crate) struct Sweeper {
     /// The UID that the agent runs as.
     user: u32,
@@ -82,7 +82,7 @@ impl Sweeper {
         if redirects.is_empty() {
             return Ok(());
         }
-        let is_restored = !elements(rules::RESTORED).is_empty();
+        let is_restored = !elements(rules::RESTORED)?.is_empty();
         if is_restored && !self.was_restored {
             self.counts.conntrack_repairs += 1;
             info!("conntrack had lost redirected connections, and the rules have restored them");
@@ -92,15 +92,17 @@ impl Sweeper {
         let (now, mut needs_scan) = (Moment::START + self.started.elapsed(), is_restored);
         for &address in redirects.keys() {
             let sweep = self.sweeps.entry(address).or_default();
-            needs_scan |= sweep.needs_scan(now, phase_of(address, path_works));
+            needs_scan |= sweep.needs_scan(now, phase_of(address, path_works)?);
         }
         if needs_scan {
             // Scan on another thread: with many sockets a scan takes seconds, and would delay pod
-            // steering.
-            let mut sweeper = std::mem::replace(self, Sweeper::new(self.user));
+            // steering. The thread gets a copy, so that the state stays if no thread can start.
+            let mut sweeper = self.clone();
             let redirects = redirects.clone();
             let work = move || (sweeper.scan_and_reset(now, &redirects, path_works), sweeper);
-            let (findings, sweeper) = on_own_thread(work).await?;
+            let (findings, sweeper) = on_own_thread(work)
+                .await
+                .context("cannot look for connections that bypass the agent")?;
             *self = sweeper;
             self.finding = findings?.into_iter().max_by_key(|finding| finding.level);
         }
@@ -131,7 +133,7 @@ impl Sweeper {
 
         let mut findings = Vec::new();
         for (&address, &listener) in redirects {
-            let scan = self.scan(address, listener, &by_tuple, phase_of(address, path_works))?;
+            let scan = self.scan(address, listener, &by_tuple, phase_of(address, path_works)?)?;
             let sweep = self.sweeps.entry(address).or_default();
             let orders = sweep.handle_scan(now, &scan);
             findings.extend(judge(sweep, &scan, &orders));
@@ -255,15 +257,17 @@ impl Sweeper {
     }
 }
 
-fn phase_of(address: SocketAddr, path_works: bool) -> Phase {
+fn phase_of(address: SocketAddr, path_works: bool) -> Result<Phase> {
     let (table, ip) = (Table::new(address.ip()), address.ip());
-    if path_works && table.elements(rules::STABLE).contains(&ip) {
-        Phase::Stable
-    } else if table.elements(rules::ACTIVE).contains(&ip) {
-        Phase::Active
-    } else {
-        Phase::Inactive
-    }
+    Ok(
+        if path_works && table.elements(rules::STABLE)?.contains(&ip) {
+            Phase::Stable
+        } else if table.elements(rules::ACTIVE)?.contains(&ip) {
+            Phase::Active
+        } else {
+            Phase::Inactive
+        },
+    )
 }
 
 fn judge(sweep: &Sweep, scan: &Scan, orders: &Orders) -> Option<Finding> {

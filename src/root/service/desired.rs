@@ -88,7 +88,7 @@ pub(crate) fn desired(observed: Observed) -> Desired {
                 return desired;
             };
             desired.problem = Some(error.context(format!(
-                "{OPERATOR_FILE} is rejected, and its last valid content stays in force"
+                "{OPERATOR_FILE} cannot be applied, and its last valid content stays in force"
             )));
             // While the operator's file is invalid, use its last valid settings, so that the agent
             // still gets updates of keys and apiservers.

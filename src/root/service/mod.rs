@@ -18,7 +18,7 @@ use std::time::Duration;
 use anyhow::Result;
 use clap::Args;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tracing::info;
 
 use self::inputs::InputSnapshot;
@@ -116,7 +116,7 @@ impl Service {
         // being removed. A running agent's connections still need them.
         if let Ok(config) = agent_config().await
             && config.redirect.is_some()
-            && !redirect::is_in_use(&config)
+            && !redirect::is_in_use(&config)?
         {
             if redirect::unload()? {
                 info!("removed the rules, because the agent has stopped");
@@ -138,20 +138,22 @@ fn log_format() -> LogFormat {
 /// Watches the Kubernetes API, if `prismesh enable` has run on this node. Reads that command's
 /// saved options only once, because `enable` restarts this service when it changes them.
 async fn follow_api(agent: Account, problems: &Problems, reloads: Reloads) -> Infallible {
-    match Enrolment::read() {
-        Ok(Some(node)) => watch::run(&node, agent, problems, reloads).await,
-        // `Ok(None)`: `enable` has not run, so the agent is configured by hand and needs no API
-        // watch. `Err`: the reconcile loop reports that the saved options cannot be read.
-        Ok(None) | Err(_) => pending().await,
+    loop {
+        match Enrolment::read() {
+            Ok(Some(node)) => return watch::run(&node, agent, problems, reloads).await,
+            // The agent is configured by hand, and needs no API watch.
+            Ok(None) => return pending().await,
+            // The reconcile loop reports the error.
+            Err(_) => sleep(RECONCILE_INTERVAL).await,
+        }
     }
 }
 
 /// Reports problems with the cluster's endpoint, its list of apiservers and `--control-plane`,
 /// based on the saved cluster state.
-fn assess(node: &Enrolment, problems: &Problems) {
-    let cluster = Cluster::last_known();
+fn assess(node: &Enrolment, cluster: &Cluster, problems: &Problems) {
     // The state is empty before the API is first read, and after the node has left its cluster.
-    let finding = if cluster != Cluster::default() {
+    let finding = if *cluster != Cluster::default() {
         cluster
             .endpoint
             .finding(node.choices.pods && cluster.cluster_ip.is_some())
@@ -195,23 +197,28 @@ async fn keep_reconciling(
         if !inputs.as_ref().is_some_and(InputSnapshot::are_current) {
             let before = InputSnapshot::of_reconcile();
             let (written, config) = (reconcile::write_files(agent).await, agent_config().await);
-            problems.update(Topic::Files, &written);
+            reloaded.send_modify(|last| {
+                if let Ok(config) = &config {
+                    *last = Some(config.clone());
+                }
+            });
+            let result = written.and(config);
+            problems.update(Topic::Files, &result);
             // Remember the state of the input files only on success, so that a failure is retried
             // even if they do not change.
-            inputs = (written.is_ok() && config.is_ok()).then_some(before);
-            reloaded.send_replace(config.ok());
+            inputs = result.is_ok().then_some(before);
         }
 
-        // Build the nftables rules from the agent's config file. If `write_files` failed above,
-        // that file still has its last valid content. If the file is missing, no agent runs, so no
-        // rules are needed.
+        // Build the nftables rules from the agent's config file. After a failure above, its last
+        // valid content stays in force, as in the agent. Without any, no agent runs, so no rules are
+        // needed.
         let config = reloaded.borrow().clone();
         if let Some(mut config) = config {
             // The agent applies a new `listen` only when it restarts. An active redirect therefore
             // keeps pointing at the old listeners until the new ones are bound.
             if listeners.is_empty()
                 || listeners == config.listen
-                || redirect::can_move_to(&config.listen)
+                || redirect::can_move_to(&config.listen).unwrap_or(false)
             {
                 listeners.clone_from(&config.listen);
             } else {
@@ -244,8 +251,10 @@ async fn keep_reconciling(
         problems.update(Topic::Connections, &swept.await);
         problems.set_counts(sweeper.counts());
 
-        if let Ok(Some(node)) = Enrolment::read() {
-            assess(&node, problems);
+        if let Ok(Some(node)) = Enrolment::read()
+            && let Ok(cluster) = Cluster::last_known()
+        {
+            assess(&node, &cluster, problems);
         }
         problems.publish();
         let pause = if sweeper.is_urgent() {

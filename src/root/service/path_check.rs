@@ -54,7 +54,15 @@ pub(super) async fn run(agent: Account, problems: &Problems, reloads: Reloads) -
         let Some(config) = reloads.borrow().clone() else {
             continue;
         };
-        let active = active_addresses();
+        // If a read fails here or below, skip the check, because it would say nothing about clients.
+        // The reconcile loop reports such errors, and the last check becomes overdue.
+        let active = match config.redirect {
+            Some(_) => active_addresses(),
+            None => Ok(Vec::new()),
+        };
+        let Ok(active) = active else {
+            continue;
+        };
         let inputs = Some((
             config.cluster.clone(),
             config.redirect.clone(),
@@ -70,7 +78,19 @@ pub(super) async fn run(agent: Account, problems: &Problems, reloads: Reloads) -
 
         let mut paths = Paths::default();
         if let Some(host) = &config.redirect {
-            paths.host = check_host(&config, host, &active, agent.user, &mut certificate).await;
+            let resolved = timeout(RESOLVE_TIMEOUT, resolve(host)).await;
+            let Ok(addresses) = resolved.unwrap_or(Ok(Vec::new())) else {
+                continue;
+            };
+            paths.host = check_host(
+                &config,
+                host,
+                addresses,
+                &active,
+                agent.user,
+                &mut certificate,
+            )
+            .await;
         }
         let mut covered: Vec<_> = config
             .listen
@@ -89,9 +109,12 @@ pub(super) async fn run(agent: Account, problems: &Problems, reloads: Reloads) -
                 pod_trial = Some(pods::try_out(cluster_ip).await);
             }
             paths.pods.extend(pod_trial.clone());
+            let Ok(cluster) = Cluster::last_known() else {
+                continue;
+            };
             paths
                 .pods
-                .extend(check_list(&config, cluster_ip).err().map(Err));
+                .extend(check_list(&config, &cluster, cluster_ip).err().map(Err));
         }
         problems.publish_check(PathCheck::new(&config, paths));
 
@@ -106,12 +129,12 @@ pub(super) async fn run(agent: Account, problems: &Problems, reloads: Reloads) -
 async fn check_host(
     config: &Config,
     host: &HostPort,
+    addresses: Vec<SocketAddr>,
     active: &[IpAddr],
     user: u32,
     certificate: &mut CertificateCheck,
 ) -> Vec<Result<(), Finding>> {
-    let resolved = timeout(RESOLVE_TIMEOUT, resolve(host)).await;
-    let addresses = real::routable(resolved.unwrap_or_default());
+    let addresses = real::routable(addresses);
     if addresses.is_empty() {
         return vec![Err(Finding::unprotected(
             format!("{} does not resolve, so clients cannot connect", host.host),
@@ -148,8 +171,8 @@ async fn arrives(redirect: &Redirect, active: &[IpAddr], user: u32) -> Result<()
     }
 }
 
-fn check_list(config: &Config, cluster_ip: SocketAddr) -> Result<(), Finding> {
-    Cluster::last_known().check_pods()?;
+fn check_list(config: &Config, cluster: &Cluster, cluster_ip: SocketAddr) -> Result<(), Finding> {
+    cluster.check_pods()?;
     let is_of_family = |address: &&SocketAddr| address.is_ipv4() == cluster_ip.is_ipv4();
     if config
         .all_service_endpoints()

@@ -54,7 +54,7 @@ pub(crate) fn ignore_finding(problem: anyhow::Error) -> Result<()> {
 pub(crate) async fn node() -> Result<Node> {
     let Some(enrolment) = Enrolment::read()? else {
         return Ok(Node::ConfiguredByHand {
-            last_ca: state::read_settings(AGENT_FILE).unwrap_or_default().ca_data,
+            last_ca: state::last_agent_settings()?.ca_data,
         });
     };
     if enrolment.has_left() {
@@ -62,7 +62,7 @@ pub(crate) async fn node() -> Result<Node> {
     }
     match File::Cluster.read_json()? {
         Some(cluster) => {
-            let mut member = membership(&enrolment, cluster);
+            let mut member = membership(&enrolment, cluster)?;
             member.secret = store::copy()?;
             Ok(Node::Member(member.into()))
         }
@@ -74,19 +74,19 @@ pub(crate) async fn node() -> Result<Node> {
 }
 
 /// Builds the state of a node that belongs to `cluster`. The caller fills in `secret`.
-pub(crate) fn membership(enrolment: &Enrolment, cluster: Cluster) -> MemberNode {
+pub(crate) fn membership(enrolment: &Enrolment, cluster: Cluster) -> Result<MemberNode> {
     // If the kubeconfig is unreadable, use the saved CA. The API watcher reports the error.
     let (ca, ca_file) = match Kubeconfig::of(&enrolment.access) {
         Ok(Kubeconfig { ca, ca_file, .. }) => {
             (ca, Some(ca_file.unwrap_or_else(|| installed_ca(enrolment))))
         }
-        Err(_) => (File::Ca.read().ok().flatten().unwrap_or_default(), None),
+        Err(_) => (File::Ca.read()?.unwrap_or_default(), None),
     };
     let mut probe_token = None;
     if File::NeedsToken.exists() {
-        probe_token = File::ProbeToken.read().ok().flatten();
+        probe_token = File::ProbeToken.read()?;
     }
-    MemberNode {
+    Ok(MemberNode {
         cluster,
         ca,
         ca_file,
@@ -94,8 +94,8 @@ pub(crate) fn membership(enrolment: &Enrolment, cluster: Cluster) -> MemberNode 
         probe_token,
         secret: None,
         sealing_key: store::sealing_key(enrolment),
-        signing_keyring: store::signing_keyring(),
-    }
+        signing_keyring: store::signing_keyring()?,
+    })
 }
 
 /// Guesses the path of the installer's CA file, for a kubeconfig that embeds the CA instead of

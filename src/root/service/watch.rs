@@ -31,9 +31,9 @@ use crate::root::kubernetes::objects::Objects;
 use crate::root::kubernetes::{API_TIMEOUT, Backoff, Client, Kubeconfig, is_refused};
 use crate::root::node::state::{self, ApiAccess, Enrolment, File, Reloads, Writer};
 use crate::root::node::user::Account;
-use crate::root::on_own_thread;
 use crate::root::problems::{Problems, Topic};
 use crate::support::text::{list, printable};
+use crate::world::real::on_own_thread;
 
 /// How often the stored cluster state is recomputed without a watch event. This must be one minute,
 /// because [`Cluster::count_minute`] measures time by counting its calls.
@@ -268,7 +268,7 @@ impl Watcher<'_> {
             // If the cluster's API address cannot be redirected, recheck it less and less often:
             // the result rarely changes, and each check costs several TLS handshakes.
             if matches!(
-                Cluster::last_known().endpoint,
+                Cluster::last_known()?.endpoint,
                 ClusterEndpoint::Refused { .. }
             ) {
                 self.next_check = self.next_check.max(Instant::now() + began.elapsed());
@@ -292,7 +292,7 @@ impl Watcher<'_> {
             }
             // Leave a foreign list to the next session, which asks the load balancer. Do not ask
             // about a partial change, or all nodes would do so whenever an apiserver restarts.
-            let known = Cluster::last_known();
+            let known = Cluster::last_known()?;
             if known.compare(&reading.objects.listed, &operator_settings()?) == ListChange::Foreign
             {
                 // Keep the backoff, or a writer of foreign lists could start a session on every
@@ -310,7 +310,7 @@ impl Watcher<'_> {
     /// # Errors
     /// Nothing answers, or the only answer has a foreign list.
     async fn fetch(&self, kubeconfig: &Kubeconfig) -> Result<Reading> {
-        let (known, access) = (Cluster::last_known(), &self.node.access);
+        let (known, access) = (Cluster::last_known()?, &self.node.access);
         let operator = operator_settings()?;
         let change = |reading: &Reading| known.compare(&reading.objects.listed, &operator);
         let (own, apiservers) = (kubeconfig.clone(), known.apiservers());
@@ -328,7 +328,7 @@ impl Watcher<'_> {
 
         let mut silent = None;
         let server = known.server_without_agent(self.node, kubeconfig, &operator);
-        if let Some(server) = server.await {
+        if let Some(server) = server.await? {
             let own = kubeconfig.clone();
             let direct = self
                 .client(move || Client::of_load_balancer(&own, server))
@@ -437,7 +437,7 @@ impl Watcher<'_> {
     async fn store(&mut self, kubeconfig: &Kubeconfig, reading: &Reading) -> Result<()> {
         let (client, objects) = (&reading.client, &reading.objects);
         let operator = operator_settings()?;
-        let mut cluster = Cluster::last_known();
+        let mut cluster = Cluster::last_known()?;
         let before = cluster.listed.clone();
         cluster.is_unconfirmed = reading.silent_load_balancer.is_some();
         cluster
@@ -447,7 +447,7 @@ impl Watcher<'_> {
                 operator: &operator,
                 objects,
             })
-            .await;
+            .await?;
         if Instant::now() >= self.next_check {
             self.next_check = Instant::now() + CHECK_INTERVAL;
             cluster.count_minute(&kubeconfig.ca).await;

@@ -11,6 +11,7 @@ pub(crate) mod sock_diag;
 pub(crate) mod socket_table;
 mod store;
 mod tcp_info;
+mod thread;
 mod uptime;
 mod wall;
 
@@ -28,6 +29,7 @@ pub use store::Files;
 pub(crate) use store::open_regular;
 #[cfg(test)]
 pub(crate) use tcp_info::ack_state;
+pub(crate) use thread::on_own_thread;
 pub(crate) use uptime::uptime;
 pub use wall::SystemClock;
 pub(crate) use wall::TICKS;

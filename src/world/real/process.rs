@@ -4,6 +4,8 @@ use procfs::process::Process;
 use procfs::{ProcResult, boot_time_secs, page_size, ticks_per_second};
 use rustix::process::{Resource, getrlimit};
 
+use super::on_own_thread;
+
 /// This process's resource usage, from `/proc`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ProcessStats {
@@ -19,13 +21,9 @@ pub(crate) struct ProcessStats {
 
 impl ProcessStats {
     /// Reads the current values, on a blocking thread, because counting many thousands of
-    /// descriptors is slow. [`None`] if `/proc` cannot be read.
+    /// descriptors is slow. [`None`] if no thread can start, or `/proc` cannot be read.
     pub(crate) async fn read() -> Option<ProcessStats> {
-        #[expect(
-            clippy::disallowed_methods,
-            reason = "the real seam: blocking work belongs on a thread of its own"
-        )]
-        let stats = tokio::task::spawn_blocking(ProcessStats::read_blocking).await;
+        let stats = on_own_thread(ProcessStats::read_blocking).await;
         stats.ok()?.ok()
     }
 

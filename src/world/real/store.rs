@@ -18,6 +18,7 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
+use super::on_own_thread;
 use super::place::{Place, link_owners, not_regular, read};
 use crate::support::mutex::Mutex;
 use crate::world::{Access, BoxFuture, Store};
@@ -92,18 +93,12 @@ pub(super) async fn run_blocking<T: Send + 'static>(
             .acquire_owned()
             .await
             .map_err(io::Error::other)?;
-        #[expect(
-            clippy::disallowed_methods,
-            reason = "the real seam: blocking work belongs on a thread of its own"
-        )]
-        let handle = tokio::task::spawn_blocking(move || {
+        let outcome = on_own_thread(move || {
             let done = work();
             drop(permit);
             done
         });
-        handle
-            .await
-            .unwrap_or_else(|error| Err(io::Error::other(error)))
+        outcome.await?
     };
     let timed_out = || {
         format!(

@@ -1,4 +1,4 @@
-//! A CPU quota for one process, as for a container with a CPU limit. Needs root.
+//! A quota of CPU or of threads for one process, as for a container with limits. Needs root.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,6 +9,7 @@ use crate::process::Process;
 
 /// The period of the quota in microseconds, which is kubelet's default too.
 const PERIOD: f64 = 100_000.0;
+const CGROUPS: &str = "/sys/fs/cgroup";
 
 /// Keeps a process in a new cgroup, until this value is dropped. The process then goes to the root
 /// cgroup.
@@ -22,18 +23,29 @@ impl Quota {
     /// Lets the process use this many cores, on average over each period.
     pub fn start(process: &Process, cores: f64) -> Result<Quota> {
         let limit = (cores * PERIOD).round();
-        let version_1 = Path::new("/sys/fs/cgroup/cpu");
-        let (hierarchy, file, content) = if version_1.join("cpu.cfs_quota_us").exists() {
-            (version_1, "cpu.cfs_quota_us", limit.to_string())
+        if is_version_2() {
+            Quota::new(process, "cpu", "max", &format!("{limit} {PERIOD}"))
         } else {
-            let version_2 = Path::new("/sys/fs/cgroup");
-            (version_2, "cpu.max", format!("{limit} {PERIOD}"))
-        };
+            Quota::new(process, "cpu", "cfs_quota_us", &limit.to_string())
+        }
+    }
+
+    /// Lets the process start no thread, as on a node that has run out of process IDs.
+    pub fn of_no_new_threads(process: &Process) -> Result<Quota> {
+        Quota::new(process, "pids", "max", "0")
+    }
+
+    fn new(process: &Process, controller: &str, setting: &str, value: &str) -> Result<Quota> {
+        let mut hierarchy = PathBuf::from(CGROUPS);
+        if !is_version_2() {
+            hierarchy.push(controller);
+        }
         let pid = process.pid().to_string();
         let cgroup = hierarchy.join(format!("prismesh-quota-{pid}"));
         fs::create_dir(&cgroup).with_context(|| format!("cannot create {}", cgroup.display()))?;
         let quota = Quota { cgroup, pid };
-        for (file, content) in [(file, &content), ("cgroup.procs", &quota.pid)] {
+        let setting = format!("{controller}.{setting}");
+        for (file, content) in [(&setting[..], value), ("cgroup.procs", &quota.pid)] {
             let file = quota.cgroup.join(file);
             fs::write(&file, content)
                 .with_context(|| format!("cannot write {}", file.display()))?;
@@ -48,4 +60,8 @@ impl Drop for Quota {
         let _ = fs::write(self.cgroup.with_file_name("cgroup.procs"), &self.pid);
         let _ = fs::remove_dir(&self.cgroup);
     }
+}
+
+fn is_version_2() -> bool {
+    Path::new(CGROUPS).join("cgroup.controllers").exists()
 }

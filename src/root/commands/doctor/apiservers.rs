@@ -44,12 +44,13 @@ pub(super) async fn certificates_and_clock(
     // Insert the load balancers and static endpoints last, so that their configured TLS server
     // names replace any `None` inserted above.
     for endpoint in config.load_balancers.iter().chain(&config.static_endpoints) {
-        let addrs = resolve(&endpoint.address).await;
-        if addrs.is_empty() {
-            failures.push(format!("{} has no address", endpoint.address));
-        }
-        for addr in addrs {
-            server_names.insert(addr, endpoint.server_name.as_deref());
+        let name = endpoint.server_name.as_deref();
+        match resolve(&endpoint.address).await {
+            Ok(addrs) if addrs.is_empty() => {
+                failures.push(format!("{} has no address", endpoint.address));
+            }
+            Ok(addrs) => server_names.extend(addrs.into_iter().map(|addr| (addr, name))),
+            Err(error) => failures.push(error.to_string()),
         }
     }
 

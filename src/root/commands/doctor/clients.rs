@@ -40,10 +40,16 @@ async fn can_use_agent(
         .iter()
         .map(|redirect| redirect.address)
         .collect();
-    let listener = file.find_server(&status.listen).await;
-    if listener.is_none() && file.find_server(&redirected).await.is_none() {
-        return Outcome::Skipped(format!("it uses {server} without the agent"));
-    }
+    let listener = match (
+        file.find_server(&status.listen).await,
+        file.find_server(&redirected).await,
+    ) {
+        (Err(error), _) | (_, Err(error)) => return Outcome::Skipped(format!("{error:#}")),
+        (Ok(None), Ok(None)) => {
+            return Outcome::Skipped(format!("it uses {server} without the agent"));
+        }
+        (Ok(listener), Ok(_)) => listener,
+    };
     if file.field("proxy-url").is_some() {
         return Outcome::Error("its proxy-url bypasses the agent".into());
     }

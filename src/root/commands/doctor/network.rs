@@ -62,11 +62,11 @@ pub(super) async fn udp(
     };
     let (mut nodes, mut warnings) = (BTreeSet::new(), Vec::new());
     for seed in &gossip.seeds {
-        let addrs = resolve(seed).await;
-        if addrs.is_empty() {
-            warnings.push(format!("{seed} has no address"));
+        match resolve(seed).await {
+            Ok(addrs) if addrs.is_empty() => warnings.push(format!("{seed} has no address")),
+            Ok(addrs) => nodes.extend(addrs),
+            Err(error) => warnings.push(error.to_string()),
         }
-        nodes.extend(addrs);
     }
     if let Some(status) = status {
         let members = status

@@ -186,7 +186,7 @@ async fn check_is_not_pointed(
         Settings::default_addresses("listen")
     };
     ensure!(
-        file.find_server(&listeners).await.is_none(),
+        file.find_server(&listeners).await?.is_none(),
         "{client} is pointed at the agent, and would lose the API; first give it another server \
          with `kubectl config set-cluster`, and restart it"
     );

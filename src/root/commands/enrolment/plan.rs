@@ -60,7 +60,7 @@ impl Plan {
         if node.choices.service_account_key.is_some() {
             store::sealing_key(&node)?;
         }
-        let mut cluster = Cluster::last_known();
+        let mut cluster = Cluster::last_known()?;
         if matches!(cluster.endpoint, ClusterEndpoint::Refused { .. }) {
             cluster.endpoint = ClusterEndpoint::Unknown;
         }
@@ -109,7 +109,7 @@ impl Plan {
                 operator: &operator,
                 objects: &objects,
             })
-            .await;
+            .await?;
         let listed: Vec<_> = cluster.listed.iter().copied().collect();
         let needs_token = probe_token::is_needed(&kubeconfig.ca, &listed).await;
         let plan = Plan {
@@ -237,7 +237,7 @@ impl Plan {
     /// # Errors
     /// The root service would reject the operator's config file.
     pub(super) async fn changed_files(&self) -> Result<FileContents> {
-        let mut member = reconcile::membership(&self.node, self.cluster.clone());
+        let mut member = reconcile::membership(&self.node, self.cluster.clone())?;
         member.secret = self.secret();
         member.ca.clone_from(&self.kubeconfig.ca);
         let agent = Account::of_agent().unwrap_or_default();
@@ -255,8 +255,7 @@ impl Plan {
 /// Merges `options` over those that an earlier `enable` has saved. Also returns the path of the
 /// node's kubeconfig.
 fn enrolment(options: &Options) -> Result<(Enrolment, PathBuf)> {
-    // Ignore read errors, so that `enable` can replace a damaged file.
-    let previous = Enrolment::read().ok().flatten();
+    let previous: Option<Enrolment> = File::Enrolment.read_unless_damaged()?;
     let found = kubelet_kubeconfig();
     let kubeconfig = match (
         &options.kubeconfig,

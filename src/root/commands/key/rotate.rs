@@ -54,7 +54,7 @@ impl Rotate {
         let key = store::sealing_key(node)?.context("run this command on a control-plane node")?;
         let own = Kubeconfig::of(&node.access)?;
         let admin = own.administrator(self.admin_kubeconfig.as_deref())?;
-        let client = Client::new(&admin, &Cluster::last_known().apiservers())?;
+        let client = Client::new(&admin, &Cluster::last_known()?.apiservers())?;
         let store = SecretStore::new(&client, &node.access);
         let secret = store.get().await?;
         store::check_can_change(&secret, &store.name).context(store::remedy(node))?;

@@ -129,14 +129,14 @@ impl Table {
     }
 
     /// Whether the kernel has rules in this table, whichever they are.
-    pub(super) fn is_loaded(&self) -> bool {
-        self.read_rules().is_ok_and(|rules| !rules.is_empty())
+    pub(super) fn is_loaded(&self) -> io::Result<bool> {
+        Ok(!self.read_rules()?.is_empty())
     }
 
-    /// The addresses in a set of the kernel's table; none if the set cannot be read.
-    pub(super) fn elements(&self, set: &str) -> Vec<IpAddr> {
-        let elements = self.read_elements(set).unwrap_or_default();
-        elements.iter().filter_map(|key| netlink::ip(key)).collect()
+    /// The addresses in a set of the kernel's table; none if the set does not exist.
+    pub(super) fn elements(&self, set: &str) -> io::Result<Vec<IpAddr>> {
+        let elements = self.read_elements(set)?;
+        Ok(elements.iter().filter_map(|key| netlink::ip(key)).collect())
     }
 
     pub(crate) fn contains(&self, set: &str, socket: SocketAddr) -> bool {
@@ -229,7 +229,7 @@ impl Table {
             let count = self.read_elements(&name)?.len();
             text += &format!(
                 "  set {name}: {count} elements {:?}\n",
-                self.elements(&name)
+                self.elements(&name)?
             );
         }
         Ok(text)

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::file::{self, HostsFile};
 use super::outage::{MAX_LOOKUP_INTERVAL, Outage, Symptom};
 use super::{dns, entry};
-use crate::names::{RESOLV_CONF, ask_name_servers};
+use crate::names::{LookupError, RESOLV_CONF, ask_name_servers};
 use crate::protection::verdict::Finding;
 use crate::root::node::state::{File, Writer};
 use crate::root::node::user::Account;
@@ -79,7 +79,8 @@ impl Fallback {
         }
 
         let symptom = match ask_name_servers(RESOLV_CONF, &name).await {
-            Err(_) => Symptom::NoAddress,
+            Err(error @ LookupError::Unreadable(..)) => bail!(error),
+            Err(LookupError::NoAddress(_)) => Symptom::NoAddress,
             Ok(_)
                 if self.outage.is_some()
                     && dns::echoes(RESOLV_CONF, &self.last.addresses).await =>

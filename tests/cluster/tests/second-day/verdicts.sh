@@ -15,7 +15,7 @@ verdicts() {
 
     step "A worker's root service is frozen, and its agent rejects the keyring"
     on worker-1 'systemctl kill --signal STOP prismesh-root; sed -i "s/^keyring-data: .*/keyring-data: damaged/" /var/lib/prismesh-root/agent.yaml'
-    within 20 has_verdict worker-1 degraded 'rejected.*keyring'
+    within 20 has_verdict worker-1 degraded 'cannot be applied.*keyring'
     within 15 cluster_says '1 node degraded'
     within 40 prints 'has not checked' on worker-1 prismesh status --json
     on worker-1 systemctl kill --signal CONT prismesh-root

@@ -4,6 +4,7 @@
 use lab::fault::Fault;
 use lab::process::command;
 use lab::procfs;
+use lab::quota::Quota;
 use lab::starvation::Starvation;
 
 use self::node::*;
@@ -314,6 +315,28 @@ fn pods_that_cannot_be_covered_are_named_and_left_alone() -> Result<()> {
         ensure!(watcher.is_undisturbed() && !is_steered(&mesh).await);
         ensure!(tables_of("cni-gvisor")?.is_empty() && tables_of("cni-kata")?.is_empty());
         Ok(())
+    })
+}
+
+#[test]
+fn without_process_ids_the_verdict_says_that_pods_are_not_steered() -> Result<()> {
+    if Need::Root.is_missing() {
+        return Ok(());
+    }
+    in_namespace_as_root(async {
+        let mut node = Node::new(Network::Routed).await?;
+        node.add_pod(POD, 1)?;
+        let (service, agent) = node.protect().await?;
+        let quota = Quota::of_no_new_threads(&service)?;
+        node.set_fault(0, Fault::SlowReadyz(secs(60)), true)?;
+        let problem = "pods are not protected: cannot start a thread";
+        let is_reported = async || agent.check_note(problem).await.is_ok();
+        wait_until(problem, START_TIMEOUT, is_reported).await?;
+        agent.wait_for_verdict("degraded", "thread").await?;
+
+        drop(quota);
+        wait_until_steered(&node.client(Some(POD))?, true).await?;
+        agent.wait_for_verdict("protected", "").await
     })
 }
 

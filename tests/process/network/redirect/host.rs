@@ -1,7 +1,10 @@
-//! The redirect on a node that holds the VIP, and with an agent whose user ID containers may use
-//! too.
+//! The redirect on a node that holds the VIP or has no process IDs left, and with an agent whose
+//! user ID containers may use too.
+
+use lab::quota::Quota;
 
 use super::node::*;
+use crate::support::name_server::{Question, Reply};
 use crate::support::*;
 
 /// Checks that the agent notices when its node takes the load balancer's address, and gives it up
@@ -93,5 +96,56 @@ fn a_stable_redirect_slows_the_probes_of_the_load_balancer() -> Result<()> {
             Ok(())
         })
         .await
+    })
+}
+
+#[test]
+fn a_node_without_process_ids_keeps_its_rules_and_says_what_fails() -> Result<()> {
+    if Need::Root.is_missing() {
+        return Ok(());
+    }
+    in_namespace_as_root(async {
+        let mut node = Node::new(LOAD_BALANCER).await?;
+        let address = [192, 0, 2, 10].into();
+        let answer = move |_: &Question| Reply::Addresses(vec![address], 1);
+        let _dns = node.redirect_name(answer).await?;
+        let mut service = node.load().await?;
+        let mut agent = node.agent_of_service().start_ready(&[11]).await?;
+        agent.wait_for_verdict("protected", "").await?;
+        let rules = || shell("nft --terse --handle list table ip prismesh");
+        let before = rules()?;
+
+        let quotas = [
+            Quota::of_no_new_threads(&service)?,
+            Quota::of_no_new_threads(&agent.process)?,
+        ];
+        // Make the root service read its files now, and watch for longer than a name must fail to
+        // get into /etc/hosts.
+        node.write_config()?;
+        let began = Instant::now();
+        while began.elapsed() < secs(20) {
+            service.check_running()?;
+            agent.process.check_running()?;
+            let notes = agent.notes().await;
+            ensure!(!notes.contains("does not resolve"), "{notes}");
+            agent.metric("prismesh_pod_resets_total").await?;
+            sleep(millis(500)).await;
+        }
+        agent
+            .wait_for_verdict("degraded", "cannot start a thread")
+            .await?;
+        ensure!(rules()? == before);
+        wait_for_path(LOAD_BALANCER, Path::Agent).await?;
+        shell("nft flush table ip prismesh")?;
+        eventually(async || {
+            ensure!(rules()?.contains("dnat"), "the rules are not repaired");
+            Ok(())
+        })
+        .await?;
+
+        drop(quotas);
+        let has_recovered = async || agent.has_no_note("thread").await;
+        wait_until("the problems end", 2 * START_TIMEOUT, has_recovered).await?;
+        agent.wait_for_verdict("protected", "").await
     })
 }
