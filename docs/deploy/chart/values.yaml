@@ -11,7 +11,8 @@ imagePullSecrets: []
 redirect: true
 # Set this if the load balancer's port is 443, and serves no other site, except by TLS name.
 dedicatedPort: false
-# During a fault, steers pods to a ready apiserver. Gives the container root-service CAP_SYS_ADMIN, to enter the networks of pods.
+# During a fault, steers pods to a ready apiserver. Gives the container root-service CAP_SYS_ADMIN, to enter the networks of pods,
+# and CAP_DAC_READ_SEARCH, to see the iptables of pods with `hostUsers: false`.
 pods: false
 # Keeps the load balancer's last addresses in each node's /etc/hosts while its name does not resolve. Mounts that file writable.
 hostsFallback: false

@@ -5,10 +5,12 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 use std::{fs, io};
 
+use nix::errno::Errno;
 use nix::net::if_::if_nametoindex;
 use socket2::{Domain, SockFilter, Type};
 
 use super::rules;
+use crate::world::connection_error::is_shortage;
 use crate::world::real::sock_diag::Socket;
 
 /// The time for a test connection. It is short, because a network policy may drop the SYN silently.
@@ -33,29 +35,50 @@ pub(crate) enum Obstacle {
 /// Why the pod in this network namespace cannot be protected; `None` if it can. Sends no packet,
 /// because a network policy may log each packet that it drops.
 pub(super) fn obstacle(cluster_ip: SocketAddr) -> io::Result<Option<Obstacle>> {
-    let legacy = match cluster_ip {
-        SocketAddr::V4(_) => "/proc/thread-self/net/ip_tables_names",
-        SocketAddr::V6(_) => "/proc/thread-self/net/ip6_tables_names",
-    };
-    let legacy = fs::read_to_string(legacy).unwrap_or_default();
-    Ok(if source_for(cluster_ip).is_err() {
+    Ok(if source_for(cluster_ip)?.is_none() {
         Some(Obstacle::NoRoute)
-    } else if if_nametoindex("tap0_kata").is_ok() {
+    } else if has_interface("tap0_kata")? {
         Some(Obstacle::Kata)
-    } else if legacy.lines().any(|name| name == "nat")
-        || rules::empty(cluster_ip).has_foreign_nat()?
-    {
+    } else if has_legacy_nat(cluster_ip)? || rules::empty(cluster_ip).has_foreign_nat()? {
         Some(Obstacle::OwnNat)
     } else {
         None
     })
 }
 
-/// The address from which this namespace would connect. Fails without a route.
-pub(super) fn source_for(to: SocketAddr) -> io::Result<IpAddr> {
+fn has_interface(name: &str) -> io::Result<bool> {
+    match if_nametoindex(name) {
+        Ok(_) => Ok(true),
+        Err(Errno::ENODEV) => Ok(false),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Whether this namespace has the table `nat` of iptables-legacy.
+///
+/// In a pod with `hostUsers: false`, the list of tables belongs to the pod's own root user, so
+/// reading it needs `CAP_DAC_READ_SEARCH`.
+fn has_legacy_nat(cluster_ip: SocketAddr) -> io::Result<bool> {
+    let file = match cluster_ip {
+        SocketAddr::V4(_) => "ip_tables_names",
+        SocketAddr::V6(_) => "ip6_tables_names",
+    };
+    match fs::read_to_string(format!("/proc/thread-self/net/{file}")) {
+        Ok(tables) => Ok(tables.lines().any(|name| name == "nat")),
+        // The kernel has not loaded the module of iptables-legacy.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        Err(error) => Err(io::Error::other(format!("cannot read its {file}: {error}"))),
+    }
+}
+
+/// The address from which this namespace would connect; [`None`] without a route.
+pub(super) fn source_for(to: SocketAddr) -> io::Result<Option<IpAddr>> {
     let socket = socket2::Socket::new(Domain::for_address(to), Type::DGRAM, None)?;
-    socket.connect(&to.into())?;
-    Ok(UdpSocket::from(socket).local_addr()?.ip())
+    match socket.connect(&to.into()) {
+        Ok(()) => Ok(Some(UdpSocket::from(socket).local_addr()?.ip())),
+        Err(error) if is_shortage(&error) => Err(error),
+        Err(_) => Ok(None),
+    }
 }
 
 /// Tests whether this network namespace can connect to the apiserver. Returns the source address

@@ -234,7 +234,7 @@ impl Pod {
 
     /// Lists the pod's API connections, each with its destination after any DNAT inside the pod.
     fn observe(&mut self, plan: &SteeringPlan, needs_scan: bool) -> io::Result<Vec<PodConnection>> {
-        self.outcome.address = network::source_for(plan.cluster_ip).ok();
+        self.outcome.address = network::source_for(plan.cluster_ip)?;
         self.outcome.obstacle = match self.name {
             Some(_) => network::obstacle(plan.cluster_ip)?,
             None => None,

@@ -91,7 +91,7 @@ spec:
             runAsUser: 0
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL], add: [NET_ADMIN, NET_RAW{{ if $.Values.pods }}, SYS_ADMIN{{ end }}]}
+            capabilities: {drop: [ALL], add: [NET_ADMIN, NET_RAW{{ if $.Values.pods }}, SYS_ADMIN, DAC_READ_SEARCH{{ end }}]}
           volumeMounts:
             # kubelet does not update a subPath, so a change cannot restart all agents at once.
             - {name: config, mountPath: /etc/prismesh/config.yaml, subPath: config.yaml, readOnly: true}

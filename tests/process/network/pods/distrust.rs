@@ -91,6 +91,66 @@ fn the_agent_can_steer_only_to_listed_apiservers_and_reset_rarely() -> Result<()
     })
 }
 
+/// Runs prismesh with the group and the capabilities that the chart gives the root service with the
+/// value `pods`. `changes` adds or removes capabilities, as in `,-net_raw`.
+fn as_in_chart(node: &Node, changes: &str) -> Result<std::process::Command> {
+    let chart = include_str!("../../../../docs/deploy/chart/templates/agents.yaml");
+    let (_, rest) = chart.split_once("add: [").context("no capabilities")?;
+    let (list, _) = rest.split_once(']').context("no end of the list")?;
+    let mut capabilities = "-all".to_owned();
+    for name in list
+        .split([' ', ',', '{'])
+        .filter(|word| word.contains('_'))
+    {
+        capabilities += &format!(",+{}", name.to_lowercase());
+    }
+    let mut limited = command("setpriv");
+    limited
+        .args(["--regid", &USER.to_string()])
+        .args(["--clear-groups", "--pdeathsig=KILL"])
+        .arg(format!("--bounding-set={capabilities}{changes}"))
+        .arg(node.env.path("prismesh"));
+    Ok(limited)
+}
+
+#[test]
+fn a_pod_with_its_own_users_is_steered_only_if_its_rules_are_known() -> Result<()> {
+    const LEGACY_TABLES: &str = "/proc/net/ip_tables_names";
+    in_namespace_as_root(async {
+        let mut node = Node::new(Network::Routed).await?;
+        // As with `hostUsers: false`, the pod's files in /proc/net belong to another user than root.
+        let owner = (USER + 1).to_string();
+        let mut sandbox = command("setpriv");
+        sandbox
+            .args(["--reuid", &owner, "--regid", &owner])
+            .args(["--clear-groups", "unshare", "--map-root-user"])
+            .args(["unshare", "--net", "sh", "-c", "echo ready; exec sleep 300"]);
+        let sandbox = Process::start("sandbox", node.env.dir(), sandbox)?;
+        let is_ready = async || sandbox.output().contains("ready");
+        wait_until("the sandbox runs", TIMEOUT, is_ready).await?;
+        let attach = format!("ip netns attach cni-1 {}", sandbox.pid());
+        let script = node.script_for_pod("cni-1", 1);
+        shell(&script.replace("ip netns add cni-1", &attach))?;
+        let pod = node.client(Some("cni-1"))?;
+
+        let mut service = node.start_service(as_in_chart(&node, "")?).await?;
+        let agent = node.start_agent().await?;
+        node.set_fault(0, Fault::SlowReadyz(secs(60)), true)?;
+        wait_until_steered(&pod, true).await?;
+
+        // A kernel without the module ip_tables has no such file, and no such rules.
+        if std::fs::exists(LEGACY_TABLES)? {
+            service.kill();
+            let blind = as_in_chart(&node, ",-dac_read_search")?;
+            let _service = node.start_service(blind).await?;
+            let is_named = async || agent.check_note("ip_tables_names").await.is_ok();
+            wait_until("the verdict names the file", START_TIMEOUT, is_named).await?;
+            ensure!(!is_steered(&pod).await);
+        }
+        Ok(())
+    })
+}
+
 #[test]
 fn with_the_privileges_of_the_chart_the_service_reaches_each_new_agent() -> Result<()> {
     in_namespace_as_root(async {
@@ -99,16 +159,7 @@ fn with_the_privileges_of_the_chart_the_service_reaches_each_new_agent() -> Resu
             "chmod 700 {}",
             node.env.path("agent-state").display()
         ))?;
-        let mut limited = command("setpriv");
-        limited.args([
-            "--regid",
-            &USER.to_string(),
-            "--clear-groups",
-            "--pdeathsig=KILL",
-        ]);
-        limited.arg("--bounding-set=-all,+net_admin,+net_raw,+sys_admin");
-        limited.arg(node.env.path("prismesh"));
-        let _service = node.start_service(limited).await?;
+        let _service = node.start_service(as_in_chart(&node, "")?).await?;
         for _ in 0..2 {
             let mut agent = node.start_agent().await?;
             agent.wait_for_verdict("protected", "").await?;
