@@ -139,12 +139,14 @@ fn why_inactive(state: RedirectState) -> Option<&'static str> {
 }
 
 /// Counts of the pods that have their own network namespace, from the root service's last report.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct PodStatus {
     pub untouched: u64,
     pub steered: u64,
-    /// Pods whose connections the root service cannot divert from a failed apiserver.
+    /// Pods with connections that the root service cannot divert in a fault.
     pub uncovered: u64,
+    /// The addresses of those among them that are connected to the load balancer.
+    pub using_load_balancer: Vec<IpAddr>,
     /// The connections that were reset since the root service started.
     pub resets: u64,
 }

@@ -8,7 +8,7 @@
 //! connecting like an ordinary client.
 
 use std::fmt;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -183,6 +183,8 @@ pub(crate) struct Facts<'a> {
     pub(crate) check: LastPathCheck,
     /// The load balancer's address if this node holds it itself, as with a VIP.
     pub(crate) held_address: Option<SocketAddr>,
+    /// The addresses of the pods that were connected to the load balancer at their last visit.
+    pub(crate) pods_using_load_balancer: &'a [IpAddr],
     /// Why gossip does not work although it is configured. The finding's level is ignored:
     /// [`judge`] chooses its own.
     pub(crate) without_gossip: Option<Finding>,
@@ -293,6 +295,9 @@ pub(crate) fn judge(mut facts: Facts<'_>) -> Verdict {
                 Err(observation) => not_covered.push(format!("{clients} ({observation})")),
             }
         }
+        not_covered.extend(name_pods_using_load_balancer(
+            facts.pods_using_load_balancer,
+        ));
     }
     Verdict {
         level,
@@ -349,6 +354,19 @@ fn coverage(facts: &Facts<'_>) -> Vec<(&'static str, Result<(), String>)> {
         ));
     }
     groups
+}
+
+fn name_pods_using_load_balancer(pods: &[IpAddr]) -> Option<String> {
+    let addresses: Vec<String> = pods.iter().map(IpAddr::to_string).collect();
+    let noun = match pods {
+        [] => return None,
+        [_] => "pod",
+        _ => "pods",
+    };
+    Some(format!(
+        "the {noun} at {} (connected to the load balancer, not to the Service `kubernetes`)",
+        addresses.join(", ")
+    ))
 }
 
 fn judge_gossip(facts: &Facts<'_>) -> Option<Finding> {

@@ -111,7 +111,7 @@ fn text(status: &admin::Status) -> Text {
     {
         field("redirect".into(), redirect.to_string());
     }
-    if let Some(pods) = status.pods {
+    if let Some(pods) = &status.pods {
         field("pods".into(), pods.to_string());
     }
     let tone = match status.verdict.level {

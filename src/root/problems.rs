@@ -44,7 +44,7 @@ pub(super) struct Problems {
     findings: RefCell<BTreeMap<Topic, Finding>>,
     check: RefCell<Option<PathCheck>>,
     counts: Cell<Counts>,
-    pods: Cell<Option<PodStatus>>,
+    pods: RefCell<Option<PodStatus>>,
     report: watch::Sender<RootReport>,
     reconcile_ended: Notify,
 }
@@ -89,7 +89,7 @@ impl Problems {
     }
 
     pub(super) fn set_pods(&self, pods: Option<PodStatus>) {
-        self.pods.set(pods);
+        self.pods.replace(pods);
     }
 
     /// Whether, at the last check, a test connection to the load balancer's address reached an
@@ -127,7 +127,7 @@ impl Problems {
             findings: self.findings.borrow().values().cloned().collect(),
             check: self.check.borrow().clone(),
             counts: self.counts.get(),
-            pods: self.pods.get(),
+            pods: self.pods.borrow().clone(),
         };
         // Send only changes, so that the agent is not woken after every reconcile.
         if report != *self.report.borrow() {

@@ -103,6 +103,7 @@ impl SharedState {
             .redirects
             .iter()
             .find(|redirect| redirect.path().is_none());
+        let pods = conditions.root.pods.as_ref();
         let mut verdict = judge(Facts {
             findings,
             endpoints: &engine.endpoints,
@@ -110,6 +111,7 @@ impl SharedState {
             paths: paths(&config, &conditions),
             check: conditions.root.check_for(&config),
             held_address: held.map(|redirect| redirect.address),
+            pods_using_load_balancer: pods.map_or(&[], |pods| &pods.using_load_balancer),
             without_gossip: no_keys.or(isolation),
         });
 

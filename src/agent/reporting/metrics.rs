@@ -104,7 +104,12 @@ impl SharedState {
             conditions.redirect_expiries,
         );
         conditions.root.counts.export(metrics);
-        conditions.root.pods.unwrap_or_default().export(metrics);
+        conditions
+            .root
+            .pods
+            .clone()
+            .unwrap_or_default()
+            .export(metrics);
     }
 
     fn add_faults(&self, metrics: &mut Metrics) {

@@ -38,8 +38,10 @@ mod tasks;
 /// shutdown.
 const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// `redirected` has the load balancer's addresses, as the redirect's rules know them.
 pub(super) async fn run(
     reports: watch::Receiver<AgentReport>,
+    redirected: watch::Receiver<Vec<SocketAddr>>,
     problems: &Problems,
     mut reloads: Reloads,
 ) -> Infallible {
@@ -53,6 +55,7 @@ pub(super) async fn run(
             };
             serve(
                 reports.clone(),
+                redirected.clone(),
                 cluster_ip,
                 config,
                 problems,
@@ -94,15 +97,18 @@ pub(super) async fn withdraw(config: &Config) {
 
 async fn serve(
     mut reports: watch::Receiver<AgentReport>,
+    mut redirected: watch::Receiver<Vec<SocketAddr>>,
     cluster_ip: SocketAddr,
     config: &Config,
     problems: &Problems,
     reloads: &mut Reloads,
 ) -> Infallible {
-    let (mut planner, mut tasks) = (Planner::new(cluster_ip, config), Tasks::new());
+    let mut planner = Planner::new(cluster_ip, config, &redirected.borrow_and_update());
+    let mut tasks = Tasks::new();
     let mut next_tick = Instant::now();
     loop {
         let mut is_tick = false;
+        let mut is_reconfigured = false;
         tokio::select! {
             Ok(()) = reports.changed() => {
                 let AgentReport { sent, orders, .. } = reports.borrow().clone();
@@ -111,12 +117,12 @@ async fn serve(
                 planner.set_orders(orders, STEERING_EXPIRY.saturating_sub(age.unwrap_or_default()));
             }
             () = tasks.next_outcome() => {}
-            Ok(()) = reloads.changed() => {
-                if let Some(config) = &*reloads.borrow() {
-                    planner.configure(config);
-                }
-            }
+            Ok(()) = reloads.changed() => is_reconfigured = true,
+            Ok(()) = redirected.changed() => is_reconfigured = true,
             () = sleep_until(next_tick) => is_tick = true,
+        }
+        if is_reconfigured && let Some(config) = &*reloads.borrow() {
+            planner.configure(config, &redirected.borrow());
         }
         planner.update();
         if is_tick {

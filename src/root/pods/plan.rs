@@ -18,6 +18,10 @@ pub(crate) struct SteeringPlan {
     pub(crate) apiservers: Vec<SocketAddr>,
     /// The current endpoints of the Service `kubernetes`.
     pub(crate) listed: BTreeSet<SocketAddr>,
+    /// The redirected addresses, except the ClusterIP and apiservers. Pods that dial them bypass the agent, and
+    /// are only reported. They are not steered, because a refused dial leaves no socket to tell them
+    /// by, and because monitors in pods must see a dead load balancer.
+    pub(crate) load_balancer: Vec<SocketAddr>,
     pub(crate) avoided: BTreeSet<SocketAddr>,
     /// The ready apiservers in `listed`, to which pods' new connections may be sent.
     pub(crate) targets: Vec<SocketAddr>,
@@ -31,6 +35,7 @@ impl SteeringPlan {
             cluster_ip,
             apiservers: Vec::new(),
             listed: BTreeSet::new(),
+            load_balancer: Vec::new(),
             avoided: BTreeSet::new(),
             targets: Vec::new(),
             evicted: BTreeMap::new(),

@@ -37,7 +37,11 @@ pub(super) struct Planner {
 }
 
 impl Planner {
-    pub(super) fn new(cluster_ip: SocketAddr, config: &Config) -> Planner {
+    pub(super) fn new(
+        cluster_ip: SocketAddr,
+        config: &Config,
+        redirected: &[SocketAddr],
+    ) -> Planner {
         let mut planner = Planner {
             plan: watch::Sender::new(Arc::new(SteeringPlan::new(cluster_ip))),
             expiry: watch::Sender::new(Instant::now()),
@@ -45,11 +49,11 @@ impl Planner {
             changes: TokenBucket::new(MAX_PLAN_CHANGES, PLAN_CHANGE_INTERVAL),
             log: SteeringLog::default(),
         };
-        planner.configure(config);
+        planner.configure(config, redirected);
         planner
     }
 
-    pub(super) fn configure(&mut self, config: &Config) {
+    pub(super) fn configure(&mut self, config: &Config, redirected: &[SocketAddr]) {
         let mut plan = SteeringPlan::clone(&self.plan.borrow());
         plan.apiservers = config.all_service_endpoints();
         plan.apiservers
@@ -57,6 +61,11 @@ impl Planner {
         plan.listed = plan.apiservers.iter().copied().collect();
         plan.listed
             .retain(|address| config.service_endpoints.contains(address));
+        // Where the CNI translates at `connect()`, a client of the ClusterIP seems to have dialled an
+        // apiserver's address.
+        plan.load_balancer = redirected.to_vec();
+        plan.load_balancer
+            .retain(|address| *address != plan.cluster_ip && !plan.apiservers.contains(address));
         self.publish(self.confirm(plan));
     }
 

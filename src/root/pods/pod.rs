@@ -65,6 +65,8 @@ pub(crate) struct VisitOutcome {
     /// The pod has connections to the ClusterIP, but for none of them does conntrack show which
     /// apiserver it leads to.
     pub(crate) has_unknown_apiserver: bool,
+    /// The pod is connected to the load balancer, and that connection does not fail over.
+    pub(crate) uses_load_balancer: bool,
     /// The number of connections that this call of `Pod::visit` has reset.
     pub(crate) resets: u64,
 }
@@ -232,7 +234,8 @@ impl Pod {
         !(is_current && has_no_use)
     }
 
-    /// Lists the pod's API connections, each with its destination after any DNAT inside the pod.
+    /// Lists the pod's connections to the ClusterIP and the apiservers, each with its destination after
+    /// any DNAT inside the pod.
     fn observe(&mut self, plan: &SteeringPlan, needs_scan: bool) -> io::Result<Vec<PodConnection>> {
         self.outcome.address = network::source_for(plan.cluster_ip)?;
         self.outcome.obstacle = match self.name {
@@ -249,8 +252,14 @@ impl Pod {
         let mut servers = vec![plan.cluster_ip];
         if self.name.is_some() {
             servers.extend(&plan.apiservers);
+            servers.extend(&plan.load_balancer);
         }
+        self.outcome.uses_load_balancer = false;
         for socket in Socket::at_most(MAX_SOCKETS, &[], &servers)? {
+            if plan.load_balancer.contains(&socket.remote) {
+                self.outcome.uses_load_balancer |= socket.is_open() || socket.is_dialling();
+                continue;
+            }
             let mut apiserver = Some(socket.remote);
             if self.has_table {
                 apiserver = translation_of(&socket)?.or(apiserver);

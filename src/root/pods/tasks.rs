@@ -97,7 +97,10 @@ impl Tasks {
             ..PodStatus::default()
         };
         for (_, pod) in self.pods.iter().filter(|(name, _)| name.is_some()) {
-            if pod.outcome.is_steered {
+            if pod.outcome.uses_load_balancer {
+                status.uncovered += 1;
+                status.using_load_balancer.extend(pod.outcome.address);
+            } else if pod.outcome.is_steered {
                 status.steered += 1;
             } else if pod.obstacle().is_some() {
                 status.uncovered += 1;
@@ -105,6 +108,7 @@ impl Tasks {
                 status.untouched += 1;
             }
         }
+        status.using_load_balancer.sort();
         status
     }
 

@@ -12,6 +12,7 @@
 
 use std::convert::Infallible;
 use std::future::pending;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -97,12 +98,13 @@ impl Service {
         let problems = Problems::default();
         let (reloaded, reloads) = tokio::sync::watch::channel(None);
         let agent_report = tokio::sync::watch::Sender::default();
+        let redirected = tokio::sync::watch::Sender::default();
         tokio::select! {
-            never = keep_reconciling(agent, &problems, &reloaded) => match never {},
+            never = keep_reconciling(agent, &problems, &reloaded, &redirected) => match never {},
             never = follow_api(agent, &problems, reloads.clone()) => match never {},
             never = path_check::run(agent, &problems, reloads.clone()) => match never {},
             never = agent_link::run(agent, &problems, reloads.clone(), &agent_report) => match never {},
-            never = pods::run(agent_report.subscribe(), &problems, reloads.clone()) => match never {},
+            never = pods::run(agent_report.subscribe(), redirected.subscribe(), &problems, reloads.clone()) => match never {},
             never = probe_token::run(agent, agent_report.subscribe()) => match never {},
             never = hosts::run(agent, &problems, reloads) => match never {},
             never = log::release_postponed() => match never {},
@@ -186,6 +188,7 @@ async fn keep_reconciling(
     agent: Account,
     problems: &Problems,
     reloaded: &tokio::sync::watch::Sender<Option<Config>>,
+    redirected: &tokio::sync::watch::Sender<Vec<SocketAddr>>,
 ) -> Infallible {
     chart::wait_for_first_read().await;
     let load_balancer = tokio::sync::watch::Sender::new(Vec::new());
@@ -240,6 +243,10 @@ async fn keep_reconciling(
                 Ok(RulesChange::None) | Err(_) => {}
             }
             problems.update(Topic::Rules, &loaded);
+            let addresses: Vec<_> = loader.host_redirects().keys().copied().collect();
+            if *redirected.borrow() != addresses {
+                redirected.send_replace(addresses);
+            }
             let user = if config.redirect.is_some() {
                 check_is_uncommon(agent.user)
             } else {

@@ -1,6 +1,8 @@
 //! While an apiserver fails, the root service resets pods' connections to it, and *steers* their
 //! new connections to another apiserver by DNAT. At other times it leaves pods alone.
 
+use std::net::SocketAddr;
+
 use lab::fault::Fault;
 use lab::process::command;
 use lab::procfs;
@@ -315,6 +317,49 @@ fn pods_that_cannot_be_covered_are_named_and_left_alone() -> Result<()> {
         ensure!(watcher.is_undisturbed() && !is_steered(&mesh).await);
         ensure!(tables_of("cni-gvisor")?.is_empty() && tables_of("cni-kata")?.is_empty());
         Ok(())
+    })
+}
+
+#[test]
+fn pods_that_dial_the_load_balancer_are_named_and_still_steered() -> Result<()> {
+    in_namespace_as_root(async {
+        let mut node = Node::new(Network::Routed).await?;
+        // The certificates cover this address.
+        let balancer = SocketAddr::new(node.network.cluster_ip().ip(), 6443);
+        node.settings = node.settings.flag("--redirect", balancer.to_string());
+        shell(&format!(
+            "ip -n servers address add {} dev lo",
+            balancer.ip()
+        ))?;
+        let _balancer = start_apiserver(&node.env, 3, balancer, balancer.ip()).await?;
+        let mut direct = Vec::new();
+        for (host, name) in (1..).zip([POD, "cni-2"]) {
+            node.add_pod(name, host)?;
+            let client = node.client(Some(name))?.with_addr(balancer);
+            direct.push(start_watch_anywhere(&client).await?);
+        }
+        node.add_pod("cni-ordinary", 3)?;
+        let (_service, agent) = node.protect().await?;
+        let moving = start_watch(&node.client(Some(POD))?).await?;
+
+        let has_text = async |text| {
+            let status = agent.run_subcommand("status").unwrap_or_default();
+            let words: Vec<_> = status.split_whitespace().collect();
+            words.join(" ").contains(text)
+        };
+        let note = "not covered: the pods at 10.0.2.1, 10.0.2.2 (connected to the load balancer";
+        wait_until(note, START_TIMEOUT, async || has_text(note).await).await?;
+        ensure!(has_text("2 not covered").await && has_text("verdict protected").await);
+
+        let began = Instant::now();
+        node.set_fault(0, Fault::EtcdLost, true)?;
+        check_has_left(&moving, began).await?;
+        ensure!(direct.iter().all(|watcher| watcher.is_undisturbed()));
+        drop(direct);
+        let has_ended = async || has_text("0 not covered").await && !has_text("the pods at").await;
+        wait_until("the note ends", START_TIMEOUT, has_ended)
+            .await
+            .map(drop)
     })
 }
 
