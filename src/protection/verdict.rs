@@ -25,6 +25,9 @@ pub(crate) const PATH_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// How long `prismesh status`, `doctor` and `disable` wait for a problem to clear before they report it,
 /// so that a brief stall does not fail the command.
 pub(crate) const CONFIRMATION_TIME: Duration = Duration::from_secs(5);
+/// How long an address that the node holds may be down before the node is degraded. A move of the
+/// VIP and a restart of an apiserver behind it take less.
+const HELD_ADDRESS_GRACE: Duration = Duration::from_mins(1);
 /// The beginning of each reason that names addresses outside `allow-cidrs`.
 pub(crate) const EXCLUSION: &str = "allow-cidrs excludes";
 
@@ -181,8 +184,8 @@ pub(crate) struct Facts<'a> {
     pub(crate) excluded: &'a [Endpoint],
     pub(crate) paths: Paths,
     pub(crate) check: LastPathCheck,
-    /// The load balancer's address if this node holds it itself, as with a VIP.
-    pub(crate) held_address: Option<SocketAddr>,
+    /// The load balancer's addresses that this node holds itself, as with a VIP.
+    pub(crate) held_addresses: Vec<SocketAddr>,
     /// The addresses of the pods that were connected to the load balancer at their last visit.
     pub(crate) pods_using_load_balancer: &'a [IpAddr],
     /// Why gossip does not work although it is configured. The finding's level is ignored:
@@ -281,7 +284,7 @@ pub(crate) fn judge(mut facts: Facts<'_>) -> Verdict {
 
     findings.extend(judge_redundancy(facts.endpoints));
     findings.extend(judge_gossip(&facts));
-    findings.extend(judge_load_balancer(facts.endpoints));
+    findings.extend(judge_held_addresses(&facts).or(judge_load_balancer(facts.endpoints)));
     findings.sort_by_key(|finding| std::cmp::Reverse(finding.level));
     let level = findings
         .first()
@@ -327,7 +330,7 @@ fn coverage(facts: &Facts<'_>) -> Vec<(&'static str, Result<(), String>)> {
             Ok(())
         }
     };
-    let no_redirect = match facts.held_address {
+    let no_redirect = match facts.held_addresses.first() {
         Some(address) => format!("this node has {address} itself, so it is not redirected"),
         None => "no address is redirected".to_owned(),
     };
@@ -399,6 +402,24 @@ fn judge_gossip(facts: &Facts<'_>) -> Option<Finding> {
         level,
         format!("{effect} without gossip: {reason}"),
         remedy,
+    ))
+}
+
+/// Reports an address of the load balancer that this node holds, but does not serve. Such an address
+/// is never redirected, so the node's clients have no way around it.
+fn judge_held_addresses(facts: &Facts<'_>) -> Option<Finding> {
+    let dead = facts.endpoints.iter().find(|endpoint| {
+        facts.held_addresses.contains(&endpoint.endpoint.addr())
+            && endpoint.state == HealthState::Down
+            && endpoint.state_s >= HELD_ADDRESS_GRACE.as_secs()
+    })?;
+    Some(Finding::degraded(
+        format!(
+            "this node's programs cannot use {}: the node has that address itself, and it has been down for over a minute ({})",
+            dead.endpoint, dead.reason
+        ),
+        "start the server for it on this node, or take the address away. \
+         In IPVS mode, kube-proxy gives every node the external IPs of all Services",
     ))
 }
 
@@ -760,7 +781,7 @@ mod tests {
         let verdict = judge(Facts {
             endpoints: &[known(Service, Ready)],
             check: made(0, paths("", "")),
-            held_address: "10.0.0.9:6443".parse().ok(),
+            held_addresses: vec!["10.0.0.9:6443".parse().unwrap()],
             ..Facts::default()
         });
         assert_eq!(

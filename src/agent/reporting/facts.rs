@@ -102,7 +102,7 @@ impl SharedState {
         let held = conditions
             .redirects
             .iter()
-            .find(|redirect| redirect.path().is_none());
+            .filter(|redirect| redirect.path().is_none());
         let pods = conditions.root.pods.as_ref();
         let mut verdict = judge(Facts {
             findings,
@@ -110,7 +110,7 @@ impl SharedState {
             excluded: &engine.excluded,
             paths: paths(&config, &conditions),
             check: conditions.root.check_for(&config),
-            held_address: held.map(|redirect| redirect.address),
+            held_addresses: held.map(|redirect| redirect.address).collect(),
             pods_using_load_balancer: pods.map_or(&[], |pods| &pods.using_load_balancer),
             without_gossip: no_keys.or(isolation),
         });

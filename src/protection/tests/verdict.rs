@@ -11,6 +11,15 @@ impl Harness {
         };
         judge(facts).to_string()
     }
+
+    fn verdict_as_holder_of_the_vip(&self) -> String {
+        let facts = Facts {
+            endpoints: &self.engine.explain(),
+            held_addresses: vec![apiserver(LOAD_BALANCER).addr()],
+            ..Facts::default()
+        };
+        judge(facts).to_string()
+    }
 }
 
 #[test]
@@ -67,4 +76,44 @@ fn apiservers_that_deny_probes_have_no_lasting_fault() {
     let is_lasting = |effect: &Effect| matches!(effect, Effect::Notice(Notice::FaultLasts { .. }));
     assert_eq!(node.count(is_lasting), 0);
     assert!(!node.verdict().contains("nowhere"), "{}", node.verdict());
+}
+
+#[test]
+fn a_held_address_that_is_down_for_a_minute_degrades_the_node() {
+    for fault in [Server::Refusing, Server::Silent, Server::Hung] {
+        let mut node = Harness::new(&[1, 2, 3]);
+        node.set(LOAD_BALANCER, fault);
+        node.run_for(secs(55));
+        assert!(node.verdict_as_holder_of_the_vip().starts_with("protected"));
+        node.run_for(secs(15));
+        for _ in 0..600 {
+            let verdict = node.verdict_as_holder_of_the_vip();
+            assert!(verdict.starts_with("degraded"), "{fault:?}: {verdict}");
+            assert!(verdict.contains("10.0.0.9:6443") && verdict.contains("IPVS"));
+            node.run_for(secs(1));
+        }
+        // Other nodes are redirected, and stay protected.
+        assert!(node.verdict().starts_with("protected"));
+
+        node.set(LOAD_BALANCER, Server::Status(200));
+        node.run_for(secs(15));
+        assert!(node.verdict_as_holder_of_the_vip().starts_with("protected"));
+    }
+}
+
+/// As with kube-vip, where the holder's own apiserver serves the address.
+#[test]
+fn a_slow_restart_behind_a_held_address_degrades_nothing() {
+    let mut node = Harness::new(&[1, 2, 3]);
+    for (phase, seconds) in [
+        (Server::Status(500), 70),
+        (Server::Refusing, 50),
+        (Server::Status(500), 20),
+    ] {
+        node.set(LOAD_BALANCER, phase);
+        for _ in 0..seconds {
+            node.run_for(secs(1));
+            assert!(node.verdict_as_holder_of_the_vip().starts_with("protected"));
+        }
+    }
 }

@@ -50,6 +50,13 @@ for node in cp-2 cp-3 worker-1; do within 60 redirect_is_active $node; done
 each "$protected" gets_verdict protected
 within 90 is_redirected worker-1 kubelet
 
+step "A node that has the VIP without HAProxy is degraded, as with an external IP in kube-proxy's IPVS mode"
+on worker-1 ip route add local $vip dev lo
+gets_verdict worker-1 degraded 'has that address itself.*refused.*IPVS'
+on worker-1 ip route delete local $vip dev lo
+gets_verdict worker-1 protected
+within 60 redirect_is_active worker-1
+
 step "The holder points its own clients at the VIP"
 within 60 holds cp-1
 follow cp-1 own-clients#turn-it-on
