@@ -100,7 +100,8 @@ impl RedirectStatus {
             }
             RedirectState::NoApiserver => "check the apiservers and the network",
             RedirectState::NoHeartbeat => {
-                "check the root service, the route, and whether a firewall drops TCP to port 7445 on the loopback interface"
+                "check the root service and the route. A firewall must allow outgoing TCP to the agent's listener \
+                 (by default 127.0.0.1:7445) on every interface, and incoming TCP on the loopback interface"
             }
             RedirectState::NoListener => {
                 "add an address of that family to `listen`, or stop the program that has its port"

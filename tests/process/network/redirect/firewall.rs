@@ -42,3 +42,29 @@ fn a_watch_survives_the_reload_of_a_real_firewall() -> Result<()> {
         Ok(())
     })
 }
+
+#[test]
+#[ignore = "needs a firewall: .ci/run firewalls"]
+fn the_remedy_cures_a_firewall_that_denies_outgoing_connections() -> Result<()> {
+    const COMMAND: &str = "ufw allow out to 127.0.0.1 port 7445 proto tcp";
+    // Of the tested firewalls, only ufw has such a setting.
+    if !std::env::var("FIREWALL")?.starts_with("ufw") {
+        return Ok(());
+    }
+    ensure!(include_str!("../../../../docs/guides/redirect.md").contains(COMMAND));
+    in_namespace_as_root(async {
+        let mut node = Node::new(LOAD_BALANCER).await?;
+        node.agent = node.agent.set_flag("--listen", "127.0.0.1:7445");
+        let configure = |command| shell(&format!("\"${FIREWALL}\" {command}"));
+        configure("ufw default deny outgoing")?;
+        configure("ufw allow out 6443/tcp")?;
+        let _service = node.load().await?;
+        let agent = node.agent.start_ready(&[11]).await?;
+        agent.wait_for_note("outgoing TCP to the agent").await?;
+        wait_for_path(LOAD_BALANCER, Path::Direct).await?;
+
+        configure(COMMAND)?;
+        agent.wait_for_redirect().await?;
+        wait_for_path(LOAD_BALANCER, Path::Agent).await.map(drop)
+    })
+}
