@@ -34,6 +34,9 @@ policies() {
     step "A pod that may reach the API still can, and a pod that may not still cannot"
     quietly kubectl apply -f "$here/add-ons/policies.yaml"
     each "worker-3 worker-1" start_pods_with_policies
+    # The steering of an earlier fault may have reached the new pod before its policy did.
+    within 60 steers_no_pod worker-1
+    within 60 lacks prismesh-pods in_pod denied-worker-1 nft list tables
     each "worker-3 worker-1" check_policies
     step "The same holds while pods are steered"
     links cp-1 worker-1 down
@@ -42,6 +45,8 @@ policies() {
     wait_for_apiservers worker-1
     quietly kubectl delete pods -l 'role in (denied, api-only)'
 }
+
+steers_no_pod() { on "$1" prismesh status --json | jq -e '.pods.steered == 0'; }
 
 check_policies_while_steered() {
     within 30 prints prismesh-pods in_pod api-only-worker-1 nft list tables
