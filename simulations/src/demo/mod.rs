@@ -171,14 +171,29 @@ async fn run(
         Paths::default()
     };
     let mut demo = Demo::start(cluster, &paths)?;
-    newcomer::show_selection(&demo, terminal).await?;
-    terminal.second(&demo).await?;
+    let phases = play_all(terminal, &mut demo, seed).await;
+    // A process that has died is the cause of any other error, such as a refused request for its status.
+    demo.cluster.check_running()?;
+    let report = Summary::new(&demo, &phases?, seed, options.kubernetes.is_some());
+    finish(
+        terminal,
+        &demo,
+        &report,
+        kubernetes_clients.as_ref(),
+        options,
+    )
+}
+
+/// Shows how the new worker chooses, and plays the faults. Returns the times of the table's rows.
+async fn play_all(terminal: &mut Terminal, demo: &mut Demo, seed: u64) -> Result<Vec<PhaseTimes>> {
+    newcomer::show_selection(demo, terminal).await?;
+    terminal.second(demo).await?;
     let mut phases: Vec<PhaseTimes> = Vec::new();
     for phase in script::phases(seed) {
         let from = Instant::now();
-        play(terminal, &mut demo, &phase).await?;
+        play(terminal, demo, &phase).await?;
         if matches!(phase.action, Action::End(..)) {
-            wait_for_pending_requests(&demo).await;
+            wait_for_pending_requests(demo).await;
         }
         demo.cluster.check_running()?;
         let to = Instant::now();
@@ -188,14 +203,7 @@ async fn run(
             (None, None) => {}
         }
     }
-    let report = Summary::new(&demo, &phases, seed, options.kubernetes.is_some());
-    finish(
-        terminal,
-        &demo,
-        &report,
-        kubernetes_clients.as_ref(),
-        options,
-    )
+    Ok(phases)
 }
 
 fn introduce(terminal: &Terminal, options: &Options, seed: u64) {

@@ -29,7 +29,9 @@ pub(super) async fn join(cluster: &mut Cluster, terminal: &Terminal) -> Result<(
     let began = Instant::now();
     cluster.spawn(Target::Node(last))?;
     let has_learnt = async || cluster.considers_all_ready(last).await;
-    wait_until("the worker knows all apiservers", START_TIMEOUT, has_learnt).await?;
+    let waited = wait_until("the worker knows all apiservers", START_TIMEOUT, has_learnt).await;
+    cluster.check_running()?;
+    waited?;
     terminal.reaction(
         began.elapsed(),
         "it has learnt all 3 apiservers by gossip, and has probed each",
