@@ -53,7 +53,7 @@ label_values! {
 #[derive(Debug)]
 pub(crate) struct Conditions {
     pub(crate) reload_failures: u64,
-    /// Why the configuration was rejected, at the start or by the last reload.
+    /// Why the configuration could not be applied, at the start or by the last reload.
     pub(crate) reload_error: Option<String>,
     /// The resources that the agent still lacks, each with a message for the operator.
     pub(crate) waiting: BTreeMap<WaitingFor, String>,
@@ -99,8 +99,8 @@ impl Conditions {
         }
         if let Some(error) = &self.reload_error {
             findings.push(Finding::degraded(
-                format!("the configuration was rejected, and the last good configuration is in force: {error}"),
-                "correct the file, and the agent loads it again",
+                format!("the configuration cannot be applied, and the last good configuration is in force: {error}"),
+                "correct this, and the agent loads it again",
             ));
         }
         for (what, reason) in &self.waiting {

@@ -7,6 +7,7 @@ use super::error::{ConfigError, InvalidValue, Origin};
 use super::settings::Settings;
 use super::{access, ca};
 use crate::world::Store;
+use crate::world::shortage::{SHORTAGE_REMEDY, is_shortage};
 
 /// Where kubeadm stores the cluster's CA. This file is used if it exists and no CA is configured.
 pub(crate) const DEFAULT_CA: &str = "/etc/kubernetes/pki/ca.crt";
@@ -93,7 +94,11 @@ async fn read(key: &str, path: &Path, store: &dyn Store) -> Result<String, Inval
 }
 
 pub(super) fn unreadable(name: &str, error: &io::Error) -> InvalidValue {
-    let fix = "name a file that prismesh can read";
+    let fix = if is_shortage(error) {
+        SHORTAGE_REMEDY
+    } else {
+        "name a file that prismesh can read"
+    };
     match error.kind() {
         ErrorKind::NotFound => InvalidValue::new(format!("{name} does not exist"), fix),
         _ => InvalidValue::new(format!("{name} cannot be read: {error}"), fix),

@@ -13,9 +13,6 @@ use crate::agent::reporting::root_problems::{Counts, PathCheck, RootReport};
 use crate::protection::verdict::{Finding, Level};
 use crate::support::text::printable;
 
-/// The remedy if the root service lacks a thread, a file descriptor or memory.
-pub(super) const SHORTAGE_REMEDY: &str =
-    "check the limits on processes, open files and memory, of the root service and of the node";
 /// Limits the length of a finding's reason, because an error may quote a long server response.
 const MAX_REASON_BYTES: usize = 1_000;
 

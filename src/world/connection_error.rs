@@ -34,11 +34,6 @@ impl From<&io::Error> for ConnectionError {
     }
 }
 
-/// Whether the error shows that this process lacks a resource, such as file descriptors or memory.
-pub(crate) fn is_shortage(error: &io::Error) -> bool {
-    matches!(ConnectionError::from(error), ConnectionError::Local(_))
-}
-
 fn of_errno(errno: Errno, error: &io::Error) -> ConnectionError {
     match errno {
         Errno::CONNREFUSED

@@ -37,6 +37,7 @@ use crate::engine::{Endpoint, Moment, Tick};
 pub(crate) mod address;
 pub(crate) mod connection_error;
 pub(crate) mod real;
+pub(crate) mod shortage;
 #[cfg(test)]
 pub(crate) mod testing;
 

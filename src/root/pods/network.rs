@@ -10,8 +10,8 @@ use nix::net::if_::if_nametoindex;
 use socket2::{Domain, SockFilter, Type};
 
 use super::rules;
-use crate::world::connection_error::is_shortage;
 use crate::world::real::sock_diag::Socket;
+use crate::world::shortage::is_shortage;
 
 /// The time for a test connection. It is short, because a network policy may drop the SYN silently.
 const REACH_TIMEOUT: Duration = Duration::from_secs(1);

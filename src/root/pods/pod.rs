@@ -23,13 +23,12 @@ use super::plan::SteeringPlan;
 use super::rules;
 use crate::protection::sweep::MAX_LOST_RESETS;
 use crate::protection::verdict::Finding;
-use crate::root::problems::SHORTAGE_REMEDY;
 use crate::root::redirect::reset::{reset, send_syn};
 use crate::root::redirect::{MAX_SOCKETS, conntrack};
 use crate::support::token_bucket::TokenBucket;
-use crate::world::connection_error::is_shortage;
 use crate::world::real::on_own_thread;
 use crate::world::real::sock_diag::Socket;
+use crate::world::shortage::{SHORTAGE_REMEDY, is_shortage};
 
 /// While an apiserver is failing, the root service looks for new pods this often. A container takes
 /// longer than this to start, so a new pod is normally found before it connects.

@@ -19,9 +19,9 @@ use super::planner::Planner;
 use super::pod::{POD_SEARCH_INTERVAL, Pod, VisitOutcome};
 use crate::admin::status::PodStatus;
 use crate::protection::verdict::Finding;
-use crate::root::problems::SHORTAGE_REMEDY;
 use crate::support::text::printable;
 use crate::world::real::netlink;
+use crate::world::shortage::SHORTAGE_REMEDY;
 
 /// The time in which a new pod's network is normally complete.
 const POD_START_TIME: Duration = Duration::from_secs(10);

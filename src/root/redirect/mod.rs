@@ -20,11 +20,10 @@ use crate::config::{Config, Host, HostPort, Listen, Settings};
 use crate::names::Resolved;
 use crate::protection::redirect::HEARTBEAT_EXPIRY;
 use crate::report::user::check_is_dedicated;
-use crate::root::problems::SHORTAGE_REMEDY;
-use crate::world::connection_error::is_shortage;
 use crate::world::real;
 use crate::world::real::sock_diag::Socket;
 use crate::world::real::socket_table::{Holder, holders, listening_users, peer_user};
+use crate::world::shortage::{SHORTAGE_REMEDY, is_shortage};
 
 pub(super) mod conntrack;
 mod cut;

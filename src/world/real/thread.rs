@@ -18,7 +18,8 @@ pub(crate) async fn on_own_thread<T: Send + 'static>(
         let _context = runtime.enter();
         let _ = sender.send(work());
     });
-    started.map_err(|error| io::Error::other(format!("cannot start a thread: {error}")))?;
+    started
+        .map_err(|error| io::Error::new(error.kind(), format!("cannot start a thread: {error}")))?;
     let outcome = result.await;
     outcome.map_err(|_| io::Error::other("a thread has panicked"))
 }

@@ -67,7 +67,7 @@ pub(super) async fn certificates_and_clock(
                 found.insert(name, inspection);
             }
             Err(_) if status.is_some_and(|status| status.may_have_left(addr.ip())) => {}
-            Err(reason) => failures.push(format!("{name} does not answer: {reason:#}")),
+            Err(reason) => failures.push(format!("{name} cannot be checked: {reason:#}")),
         }
     }
     [certificates(trust, &found, failures), clock(&found)]

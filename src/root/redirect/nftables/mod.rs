@@ -310,18 +310,7 @@ impl Table {
 
     fn read_table(&self) -> io::Result<Option<Vec<u8>>> {
         let table = attributes().text(NFTA_TABLE_NAME, self.name);
-        match self.ask(NFT_MSG_GETTABLE, 0, &table) {
-            // These errors mean that the kernel lacks nftables support, so there is no table.
-            Err(error)
-                if matches!(
-                    error.raw_os_error(),
-                    Some(libc::EPROTONOSUPPORT | libc::EINVAL)
-                ) =>
-            {
-                Ok(None)
-            }
-            answers => Ok(answers?.pop()),
-        }
+        Ok(self.ask(NFT_MSG_GETTABLE, 0, &table)?.pop())
     }
 
     fn read_rules(&self) -> io::Result<Vec<Vec<u8>>> {
@@ -351,6 +340,15 @@ impl Table {
     fn ask(&self, kind: u8, flags: u16, content: &Attributes) -> io::Result<Vec<Vec<u8>>> {
         match netlink::exchange(libc::NETLINK_NETFILTER, &self.message(kind, flags, content)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+            // These errors mean that the kernel lacks nftables support, so it has no objects.
+            Err(error)
+                if matches!(
+                    error.raw_os_error(),
+                    Some(libc::EPROTONOSUPPORT | libc::EINVAL)
+                ) =>
+            {
+                Ok(Vec::new())
+            }
             answers => answers,
         }
     }

@@ -51,7 +51,7 @@ shared-address() {
         exits_with 35 request $node 10.88.0.11:6443
         quietly on $node curl --fail --max-time 10 --cacert /shared/ca.crt --resolve "$endpoint:10.88.0.11" "https://$endpoint/readyz"
     done
-    prints '10.88.0.11:6443.* does not answer' finding worker-1 certificates
+    prints '10.88.0.11:6443.* cannot be checked' finding worker-1 certificates
     on cp-1 iptables -D "$rule"
     each "$nodes" on cp /run/hosts /etc/hosts
 }

@@ -134,6 +134,7 @@ fn a_node_without_process_ids_keeps_its_rules_and_says_what_fails() -> Result<()
         agent
             .wait_for_verdict("degraded", "cannot start a thread")
             .await?;
+        agent.check_note("check the limits on processes").await?;
         ensure!(rules()? == before);
         wait_for_path(LOAD_BALANCER, Path::Agent).await?;
         shell("nft flush table ip prismesh")?;
