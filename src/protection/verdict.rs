@@ -418,7 +418,7 @@ fn judge_held_addresses(facts: &Facts<'_>) -> Option<Finding> {
             "this node's programs cannot use {}: the node has that address itself, and it has been down for over a minute ({})",
             dead.endpoint, dead.reason
         ),
-        "start the server for it on this node, or take the address away. \
+        "start the server for it on this node, or, if it is a VIP, take it away. \
          In IPVS mode, kube-proxy gives every node the external IPs of all Services",
     ))
 }

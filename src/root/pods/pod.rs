@@ -242,7 +242,11 @@ impl Pod {
             None => None,
         };
         self.has_table = self.has_table && rules::empty(plan.cluster_ip).exists()?;
-        if !needs_scan || self.outcome.obstacle.is_some() {
+        if !needs_scan {
+            return Ok(Vec::new());
+        }
+        self.outcome.uses_load_balancer = false;
+        if self.outcome.obstacle.is_some() {
             return Ok(Vec::new());
         }
         let mut connections = Vec::new();
@@ -253,7 +257,6 @@ impl Pod {
             servers.extend(&plan.apiservers);
             servers.extend(&plan.load_balancer);
         }
-        self.outcome.uses_load_balancer = false;
         for socket in Socket::at_most(MAX_SOCKETS, &[], &servers)? {
             if plan.load_balancer.contains(&socket.remote) {
                 self.outcome.uses_load_balancer |= socket.is_open() || socket.is_dialling();
