@@ -13,7 +13,7 @@ upgrade() {
     local node before
     prints '^v1\.33\.' echo "$version"
     mkdir next
-    cp --dereference "$PROGRAMS/../$next_version"/{kube{adm,ctl,let,-apiserver,-controller-manager,-scheduler,-proxy},etcd,images.tar} next
+    cp --dereference "$PROGRAMS/../$next_version"/{kube{adm,ctl,let,-apiserver,-controller-manager,-scheduler,-proxy},etcd,containerd{,-shim-runc-v2},ctr,images.tar} next
     follow cp-3 own-clients#turn-it-on
     own_clients_are_redirected cp-3
     before=$(ready_since worker-1)
