@@ -124,7 +124,7 @@ fn a_client_of_one_apiservers_address_reaches_no_other_apiserver() -> Result<()>
 
         let checks = format!("{:?}", checks(&node.agent)?);
         ensure!(
-            checks.contains(&format!("{REFUSING} does not answer")),
+            checks.contains(&format!("{REFUSING} cannot be checked")),
             "{checks}"
         );
         Ok(())
