@@ -2,7 +2,7 @@
 //! watch, while the other apiservers have little CPU.
 //!
 //! The balancers run one after the other, because the handshakes of one would delay all. The cost of
-//! a handshake depends on the machine, so the result includes it.
+//! a connection depends on the machine, so the quotas follow from a measurement of that cost.
 
 use std::path::Path;
 use std::time::Duration;
@@ -28,25 +28,25 @@ const WORKERS: u8 = 6;
 const WITH_POD: &[usize] = &[3, 4, 5, 6];
 /// The watches of each worker's big client.
 const WATCHES: usize = 90;
-const SAMPLE_CONNECTIONS: u32 = 200;
+const SAMPLE_CONNECTIONS: u32 = 500;
 const WARM_UP_SECONDS: u64 = 5;
 const FAULT_SECONDS: u64 = 20;
 
 const TRIALS: [Trial; 2] = [
     Trial {
-        name: "the other two apiservers have 0.4 cores each",
-        cores: 0.4,
+        name: "the other apiservers have CPU for 130 new connections a second",
+        connections_per_second: 130.0,
     },
     Trial {
-        name: "the other two apiservers have 0.3 cores each",
-        cores: 0.3,
+        name: "the other apiservers have CPU for 100 new connections a second",
+        connections_per_second: 100.0,
     },
 ];
 
 struct Trial {
     name: &'static str,
-    /// The quota of each remaining apiserver.
-    cores: f64,
+    /// The quotas of the remaining apiservers together are enough for this rate.
+    connections_per_second: f64,
 }
 
 /// Runs one round.
@@ -69,7 +69,14 @@ pub(super) async fn run(
             let cost = cost_of_a_connection(&mut cluster).await?;
             let nodes = 0..CONTROL_PLANES + options.full_or_smoke(WORKERS, 1);
             let mut deployment = Deployment::start(balancer, &cluster, 0, nodes, WITH_POD).await?;
-            let measured = trial.measure(options, &mut cluster, &deployment, kubernetes, results);
+            let measured = trial.measure(
+                options,
+                &mut cluster,
+                &deployment,
+                kubernetes,
+                cost,
+                results,
+            );
             measured.await.context(balancer.name.clone())?;
             let figure = ("CPU of a new connection, s", cost.as_secs_f64());
             results.add(trial.name, balancer, [figure]);
@@ -97,6 +104,7 @@ impl Trial {
         cluster: &mut Cluster,
         deployment: &Deployment<'_>,
         kubernetes: &Path,
+        cost: Duration,
         results: &mut Results,
     ) -> Result<()> {
         let workers = &deployment.nodes[CONTROL_PLANES.into()..];
@@ -112,9 +120,11 @@ impl Trial {
             let group = Leaders::start(cluster, kubernetes, name, clients, placement).await?;
             groups.push((figure, group));
         }
+        let remaining = &APISERVERS[1..];
+        let cores = self.connections_per_second * cost.as_secs_f64() / remaining.len() as f64;
         let mut quotas = Vec::new();
-        for target in &APISERVERS[1..] {
-            quotas.push(Quota::start(cluster.process(*target)?, self.cores)?);
+        for target in remaining {
+            quotas.push(Quota::start(cluster.process(*target)?, cores)?);
         }
         deployment
             .wait(options.full_or_smoke(WARM_UP_SECONDS, 1))
