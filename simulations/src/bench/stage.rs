@@ -65,6 +65,7 @@ impl Stage<'_, '_> {
             }
             Fault::Starved {
                 apiserver,
+                slice_ms,
                 period_ms,
                 connections_per_second,
             } => {
@@ -78,7 +79,7 @@ impl Stage<'_, '_> {
                 let client = cluster.client(target, WIDGETS)?;
                 let load = LoadGenerator::start(client, options, RequestLog::default());
                 let process = cluster.process(target)?;
-                let starvation = Starvation::start(process, millis(20), millis(period_ms))?;
+                let starvation = Starvation::start(process, millis(slice_ms), millis(period_ms))?;
                 return Ok(Box::new((load, starvation)));
             }
             Fault::SlowDisk(ms) => {

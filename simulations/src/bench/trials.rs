@@ -54,10 +54,11 @@ pub(super) enum Fault {
     /// A fault from the crate `lab`, on these servers. A server that was killed or terminated is
     /// started again when the fault ends.
     Server(lab::fault::Fault, &'static [Target]),
-    /// The apiserver runs for only 20 ms in each period. That would still be enough for a few
+    /// The apiserver runs for only `slice_ms` in each period. That would still be enough for a few
     /// clients, so it also gets extra load: `connections_per_second`, which bypass the balancers.
     Starved {
         apiserver: usize,
+        slice_ms: u64,
         period_ms: u64,
         connections_per_second: u32,
     },
@@ -90,8 +91,16 @@ pub(super) fn all() -> Vec<Trial> {
     let hang = Server(Suspended, FIRST);
     let starved = |apiserver, period_ms, connections_per_second| Starved {
         apiserver,
+        slice_ms: 20,
         period_ms,
         connections_per_second,
+    };
+    // Its pauses delay pings, but are too short to make them late.
+    let slowed = Starved {
+        apiserver: 0,
+        slice_ms: 150,
+        period_ms: 500,
+        connections_per_second: 1,
     };
     vec![
         trial("an apiserver is killed").at(0, Server(Killed, FIRST)),
@@ -111,6 +120,11 @@ pub(super) fn all() -> Vec<Trial> {
             .at(15, starved(1, 400, 100))
             .with_pods()
             .observed_for(40),
+        trial("an apiserver starves gradually")
+            .during(0..30, slowed)
+            .at(30, starved(0, 400, 100))
+            .with_pods()
+            .observed_for(65),
         // The clients of all balancers under test together overload the two remaining apiservers.
         // So the fault is milder in a run with fewer balancers.
         trial("one apiserver is away, and two are unevenly overloaded")
