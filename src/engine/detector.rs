@@ -37,6 +37,16 @@
 //! (`RenewDeadline` in client-go's tools/leaderelection/leaderelection.go). They are long enough to
 //! ignore a pause of 3 s, as in a live migration.
 //!
+//! The detector has these blind spots:
+//!
+//! - Dials that already failed while pings were answered do not count, because a firewall may block
+//!   only new flows. An agent that starts meanwhile cannot know that, and evicts in vain.
+//! - The pings through a load balancer end at only one of its apiservers. So a load balancer can
+//!   only be dead or cut off, and is never a reference.
+//! - If etcd stalls for all apiservers, and one reports that more than `ETCD_SKEW` after the others,
+//!   the others' connections are reset in vain.
+//! - An apiserver without HTTP/2 cannot be pinged, so a failover from it takes up to about 30 s.
+//!
 //! docs/design/decisions/0022-one-failure-detector.md has the alternatives and the measurements.
 
 use std::ops::RangeInclusive;

@@ -10,6 +10,11 @@ pub(crate) const SHORTAGE_REMEDY: &str =
 
 /// Whether the call has failed for lack of a thread, a file descriptor or memory.
 pub(crate) fn is_shortage(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::OutOfMemory)
-        || matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE | Errno::NOBUFS))
+    matches!(
+        error.kind(),
+        io::ErrorKind::WouldBlock | io::ErrorKind::OutOfMemory
+    ) || matches!(
+        Errno::from_io_error(error),
+        Some(Errno::MFILE | Errno::NFILE | Errno::NOBUFS)
+    )
 }

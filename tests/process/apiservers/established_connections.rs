@@ -297,8 +297,8 @@ async fn a_starved_apiserver_loses_its_http_2_connections_and_no_others() -> Res
     let mut like_exec = [RawClient::connect(&env, &agent).await?];
     let mut http2 = env.client(&agent, "/")?.offering_http2().connect().await?;
     let _other = start_fallback(&env, &agent).await?;
-    // Clients fail over from a starved apiserver only if another has been healthy for 30 s (promise
-    // 2 in docs/design/ARCHITECTURE.md).
+    // Clients fail over from a starved apiserver only if another has been healthy for 30 s (see
+    // docs/reference/FAILOVER.md).
     sleep(secs(30)).await;
     let (mut rest, deadline) = (Vec::new(), Instant::now() + allowed(secs(10)));
     let end = loop {

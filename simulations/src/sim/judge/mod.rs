@@ -57,7 +57,11 @@ impl Verdict {
     }
 
     /// Checks promise 4: clients fare no worse with prismesh than without, summed over several
-    /// runs.
+    /// runs. They lose no more new connections, and spend no more time without their leases.
+    ///
+    /// That includes faults of prismesh itself. It holds on average over which apiserver fails,
+    /// because the failure of the nearest one hits more of a node's clients. docs/reference/LIMITS.md
+    /// has the exceptions.
     pub(crate) fn compare(&mut self, with: &Figures, without: &Figures) {
         let (failed, control) = (
             with.failed_outside_minority(),

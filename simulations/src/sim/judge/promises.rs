@@ -1,4 +1,7 @@
 //! The checks of the promises: when each one applies, and what counts as a violation.
+//!
+//! docs/design/ARCHITECTURE.md has one sentence for each promise. The conditions here are the exact
+//! ones. Promise 4 compares whole runs, in [`Verdict::compare`].
 
 use super::Verdict;
 use super::record::{Condition, Record, has_agent};
@@ -84,7 +87,18 @@ pub(super) fn connects(record: &Record<'_>, connection: &Connection, verdict: &m
     });
 }
 
-/// Checks promise 2: a leader fails over from a failed apiserver in time.
+/// Checks promise 2: a leader's connection to a failed apiserver ends within `FAILOVER_TIME`, if
+/// another apiserver is healthy. Connections through the load balancer are not covered.
+///
+/// | the apiserver | only if |
+/// |---|---|
+/// | hangs | its port is still open. Otherwise [`stale_watch_ends`] applies |
+/// | loses its machine or its network | it did not already drop new connections, and the machine stays off for that time |
+/// | loses its own way to etcd | gossip works, and it was not already slow. In a shutdown, its port stays open and its node's agent runs for that time |
+/// | starves | it and another apiserver were almost faultless for `MEMORY`, and the node's own round trip has not just risen |
+///
+/// The lease must survive too, if this is the only fault. That needs apiservers that can accept one
+/// new connection for each watch that was reset, in the time that the leader has left.
 pub(super) fn leader_fails_over(
     record: &Record<'_>,
     connection: &Connection,
@@ -184,7 +198,8 @@ pub(super) fn leader_fails_over(
 }
 
 /// Checks promise 2: a watch leaves an apiserver that has closed its port, and then hangs or loses
-/// etcd.
+/// etcd, within `STALE_WATCH_TIME`. That holds only if no packets are lost, and no firewall drops the
+/// dials to that port.
 pub(super) fn stale_watch_ends(
     record: &Record<'_>,
     connection: &Connection,
@@ -245,8 +260,13 @@ fn has_longer_path(record: &Record<'_>, node: MachineId, apiserver: MachineId, a
     false
 }
 
-/// Promise 3: a connection is cut only if its apiserver has crashed, or has been in trouble for more
-/// than a short time.
+/// Checks promise 3: a connection is cut only if its apiserver has crashed, or has been in trouble for
+/// more than `SHORT_FAULT`, or for a session on a node, `SHORT_FAULT_OF_SESSION`.
+///
+/// A stall of etcd is no trouble if all apiservers have it. Real ones must also report it within 2.5 s
+/// of each other. Neither is a graceful shutdown, while that apiserver's etcd and machine stay up, and
+/// no firewall drops dials to its closed port. The two exceptions are [`is_late_in_drain`] and
+/// [`has_reason_to_rebalance`].
 pub(super) fn is_not_cut(record: &Record<'_>, connection: &Connection, verdict: &mut Verdict) {
     let (client, history) = (record.client(connection), &record.history);
     let Some(answer) = record.covered_answer(connection) else {
@@ -385,8 +405,11 @@ pub(super) fn goes_near(record: &Record<'_>, connection: &Connection, verdict: &
     }
 }
 
-/// Checks promise 6: in a stable cluster, a connection returns to a near apiserver. Simulated agents
-/// have no redirect, so their clients may stay on the load balancer.
+/// Checks promise 6: in a stable cluster, an HTTP/2 connection that has an idle moment returns to a
+/// near apiserver, within `rebalance-after` and `RETURN_TIME`.
+///
+/// That excludes pods, `evict: false` and `rebalance-after: never`. Simulated agents have no
+/// redirect, so their clients may also stay on the load balancer.
 pub(super) fn returns(record: &Record<'_>, connection: &Connection, verdict: &mut Verdict) {
     let (node, ended) = (record.client(connection).node, record.end_of(connection));
     if let (Some(answer), Some(age)) = (connection.answer, record.rebalance_after)

@@ -92,7 +92,7 @@ fn a_pod_leaves_a_machine_without_power() -> Result<()> {
 }
 
 /// The fault begins after 30 s, because clients fail over from a starved apiserver only if another
-/// has been healthy for that long (promise 2 in docs/design/ARCHITECTURE.md).
+/// has been healthy for that long (see docs/reference/FAILOVER.md).
 #[test]
 fn a_pod_with_ipv6_leaves_a_starved_apiserver() -> Result<()> {
     in_namespace_as_root(check_fault(Network::RoutedIpv6, secs(30), |node| {
