@@ -40,7 +40,9 @@
 //! The detector has these blind spots:
 //!
 //! - Dials that already failed while pings were answered do not count, because a firewall may block
-//!   only new flows. An agent that starts meanwhile cannot know that, and evicts in vain.
+//!   only new flows. A later failure behind that firewall can go unnoticed, and an agent that starts
+//!   meanwhile evicts in vain.
+//! - An eviction can outlast its fault by a second or two, and reset a connection that works again.
 //! - The pings through a load balancer end at only one of its apiservers. So a load balancer can
 //!   only be dead or cut off, and is never a reference.
 //! - If etcd stalls for all apiservers, and one reports that more than `ETCD_SKEW` after the others,
