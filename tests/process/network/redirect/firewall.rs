@@ -45,7 +45,7 @@ fn a_watch_survives_the_reload_of_a_real_firewall() -> Result<()> {
 
 #[test]
 #[ignore = "needs a firewall: .ci/run firewalls"]
-fn the_remedy_cures_a_firewall_that_denies_outgoing_connections() -> Result<()> {
+fn the_remedy_cures_a_real_firewall_that_denies_outgoing_tcp() -> Result<()> {
     const COMMAND: &str = "ufw allow out to 127.0.0.1 port 7445 proto tcp";
     // Of the tested firewalls, only ufw has such a setting.
     if !std::env::var("FIREWALL")?.starts_with("ufw") {
