@@ -95,18 +95,19 @@ pub(super) fn all() -> Vec<Trial> {
         period_ms,
         connections_per_second,
     };
-    // Its pauses delay pings, but are too short to make them late.
+    // Its pauses delay pings, but are too short to make them late. The period must not divide a
+    // second, or the pings of some nodes would miss every pause.
     let slowed = Starved {
         apiserver: 0,
         slice_ms: 150,
-        period_ms: 500,
+        period_ms: 520,
         connections_per_second: 1,
     };
     vec![
         trial("an apiserver is killed").at(0, Server(Killed, FIRST)),
         trial("an apiserver is unreachable").at(0, Server(Unreachable, FIRST)),
         trial("an apiserver hangs").at(0, hang).with_pods(),
-        trial("an apiserver hangs, and the nodes are quiet")
+        trial("the nodes are quiet during a hang")
             .at(0, hang)
             .without_requests(),
         trial("two apiservers hang, 15 s apart")
