@@ -211,10 +211,21 @@ mod tests {
         let reference = Path::new(ROOT).join("docs/reference");
         let page = read_to_string(reference.join("BENCHMARKS.md"))?;
         for file in fs::read_dir(reference.join("benchmarks"))? {
-            let results: Results = serde_json::from_str(&read_to_string(file?.path())?)?;
-            let conditions = results.conditions();
-            assert!(page.contains(&conditions), "the page lacks:\n{conditions}");
-            assert!(results.busiest.unwrap_or(0.0) <= MAX_BUSY, "{conditions}");
+            let file = file?;
+            let results: Results = serde_json::from_str(&read_to_string(file.path())?)?;
+            let link = format!("(benchmarks/{})", file.file_name().display());
+            let busy = match results.busiest {
+                Some(busy) => format!("{busy}%"),
+                None => "-".to_owned(),
+            };
+            let (date, machine, rounds) = (&results.date, &results.machine, results.rounds);
+            let cells = format!("| {date} | {machine} | {rounds} | {busy} |");
+            let is_its_row = |line: &str| line.contains(&link) && line.ends_with(&cells);
+            assert!(page.lines().any(is_its_row), "{link} needs {cells}");
+            for (name, version) in &results.balancers {
+                assert!(page.contains(version), "the page lacks {name} {version}");
+            }
+            assert!(results.busiest.unwrap_or(0.0) <= MAX_BUSY, "{link}: {busy}");
         }
         Ok(())
     }
