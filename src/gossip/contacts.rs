@@ -181,7 +181,7 @@ impl Contacts {
         true
     }
 
-    fn is_seed(&self, address: SocketAddr) -> bool {
+    pub(super) fn is_seed(&self, address: SocketAddr) -> bool {
         self.seeds
             .as_ref()
             .is_some_and(|seeds| seeds.contains(&address))

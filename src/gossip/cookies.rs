@@ -13,6 +13,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use hmac::{Hmac, KeyInit as _, Mac as _};
@@ -147,10 +148,19 @@ pub(super) struct Jar {
     receivers: BTreeMap<SocketAddr, Receiver>,
 }
 
+#[derive(Default)]
 struct Receiver {
-    header: Header,
+    cookie: Cookie,
+    /// The requests since `cookie` was stored; [`None`] if there was none.
+    sent: Option<Sent>,
+}
+
+struct Sent {
+    /// The numbers of the first and the last request.
+    sequences: RangeInclusive<u64>,
     /// The last request, kept so that it can be resent once with a new cookie.
-    request: Option<(Kind, Vec<u8>)>,
+    kind: Kind,
+    body: Vec<u8>,
 }
 
 impl Jar {
@@ -168,33 +178,44 @@ impl Jar {
             self.receivers.clear();
         }
         self.sequence += 1;
-        let known = self.receivers.get(&to);
+        let receiver = self.receivers.entry(to).or_default();
         let header = Header {
-            cookie: known.map(|peer| peer.header.cookie).unwrap_or_default(),
+            cookie: receiver.cookie,
             sequence: self.sequence,
         };
         let plaintext = header.join(&body);
-        let receiver = Receiver {
-            header,
-            request: Some((kind, body)),
+        let first = match &receiver.sent {
+            Some(earlier) => *earlier.sequences.start(),
+            None => self.sequence,
         };
-        self.receivers.insert(to, receiver);
+        receiver.sent = Some(Sent {
+            sequences: first..=self.sequence,
+            kind,
+            body,
+        });
         plaintext
     }
 
-    /// Stores the cookie that a peer has just issued, and returns the request to resend with it;
-    /// [`None`] if `retry` does not match the last request to that peer.
+    /// Stores the cookie that a peer has just issued, and returns the last request to resend with it;
+    /// [`None`] if `retry` answers no request that had the current cookie.
+    ///
+    /// The retry need not answer the last request. chitchat sends several a second, so the retry of
+    /// a busy or distant peer would never be in time.
     pub(super) fn handle_retry(
         &mut self,
         from: SocketAddr,
         retry: Header,
     ) -> Option<(Kind, Vec<u8>)> {
         let receiver = self.receivers.get_mut(&from)?;
-        if retry.sequence != receiver.header.sequence {
+        if !receiver.sent.as_ref()?.sequences.contains(&retry.sequence) {
             return None;
         }
-        let (kind, body) = receiver.request.take()?;
-        receiver.header = retry;
-        Some((kind, retry.join(&body)))
+        let sent = receiver.sent.take()?;
+        receiver.cookie = retry.cookie;
+        let header = Header {
+            cookie: retry.cookie,
+            sequence: *sent.sequences.end(),
+        };
+        Some((sent.kind, header.join(&sent.body)))
     }
 }

@@ -39,7 +39,7 @@ struct Packet {
     bytes: Vec<u8>,
 }
 
-/// A network without delay.
+/// A network, by default without delay.
 #[derive(Clone)]
 struct Lan {
     wires: Arc<Mutex<Wires>>,
@@ -54,6 +54,8 @@ struct Wires {
     /// A VIP, and the gossip address of its holder.
     vip: Option<(SocketAddr, SocketAddr)>,
     loss: f64,
+    /// The time that each datagram takes.
+    delay: Duration,
     recording: Option<Vec<Packet>>,
 }
 
@@ -83,7 +85,15 @@ impl Lan {
             && !is_cut
             && !rand::random_bool(wires.loss)
         {
-            let _ = socket.send(packet);
+            let (socket, delay) = (socket.clone(), wires.delay);
+            if delay.is_zero() {
+                let _ = socket.send(packet);
+                return;
+            }
+            tokio::spawn(async move {
+                sleep(delay).await;
+                let _ = socket.send(packet);
+            });
         }
     }
 

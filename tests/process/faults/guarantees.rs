@@ -257,7 +257,18 @@ async fn check_isolated(cluster: &mut Cluster, outsider: usize, checks: &mut Che
         format!("{learned:?}"),
     );
     for node in members {
-        let status = node.status().await?;
+        // On a busy machine, a member can count as silent for a moment. That ends the wait late,
+        // whereas one node too many ends it at once.
+        let mut status = node.status().await?;
+        time_until(allowed(secs(0)), async || {
+            if status.cluster_size < size
+                && let Ok(later) = node.status().await
+            {
+                status = later;
+            }
+            status.cluster_size >= size
+        })
+        .await;
         let unchanged = status.cluster_size == size && status.state(own).is_none();
         let measured = format!(
             "size {} of {size}, {:?}",
