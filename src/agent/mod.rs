@@ -331,7 +331,7 @@ impl Drop for Agent {
     }
 }
 
-/// Spawns the task that loads and saves the addresses learnt from gossip, unless gossip is off.
+/// Spawns the task that loads and saves the learnt addresses, unless all endpoints are configured.
 fn start_learnt(
     config: &Config,
     world: &World,
@@ -342,7 +342,9 @@ fn start_learnt(
         ca: world.prober.ca_fingerprints(),
         ..Learnt::default()
     });
-    if config.gossip.is_none() {
+    if config.gossip.is_none() && !config.follows_service {
+        // The queue is still empty, so this cannot fail.
+        let _ = driver.try_send(Command::Restore(Learnt::default()));
         return (learnt, None);
     }
     let path = config.state_dir.join(files::LEARNT);

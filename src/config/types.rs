@@ -34,6 +34,9 @@ pub struct Config {
     pub service_endpoints: Vec<SocketAddr>,
     /// Addresses that were recently removed from the endpoints of the Service `kubernetes`.
     pub former_service_endpoints: Vec<SocketAddr>,
+    /// Whether `service_endpoints` comes from the API, and not from the operator. The root service
+    /// says so by writing `former-service-endpoints`, even if that is empty.
+    pub follows_service: bool,
     /// Whether to reset client connections to a failed apiserver. If false, the agent only logs
     /// what it would reset, and rebalances no connection between apiservers.
     pub evict: bool,

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 
 use ipnet::IpNet;
 
-/// An empty list allows every address.
+/// An empty list excludes no address, and the [baseline](super::baseline) applies instead.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Allowlist(pub Vec<AllowedNetwork>);
 

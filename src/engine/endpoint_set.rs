@@ -1,14 +1,14 @@
 //! Computes the set of endpoints from the configuration, the Service `kubernetes`, gossip, and the
 //! addresses remembered from earlier gossip.
 //!
-//! If that Service lists any apiservers, discovered addresses that it omits are *last resorts*:
-//! they get clients only while all other endpoints fail. Such an address can pass every check and
-//! still be harmful, like an apiserver with an emptied etcd or an attacker's relay. Last resorts
-//! are still monitored: after all control-plane nodes were replaced, they may be the only
-//! apiservers left.
+//! A discovered address can pass every check and still be harmful, like an apiserver with an emptied
+//! etcd or an attacker's relay. So some are *last resorts*, which get clients only while all endpoints
+//! of a better [`Tier`] fail. Last resorts are still monitored: after all control-plane nodes were
+//! replaced, they may be the only apiservers left.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::baseline::Baseline;
 use super::endpoint::{Endpoint, Source};
 use super::event::{ApiserverState, Configuration, LeftOut, MemberRecord};
 use super::policy::MAX_ENDPOINTS;
@@ -25,6 +25,18 @@ pub(super) struct EndpointInputs {
     pub(super) records: Vec<MemberRecord>,
     /// Verified apiserver addresses from gossip, remembered across restarts in case gossip fails.
     pub(super) learnt: BTreeSet<Endpoint>,
+    pub(super) baseline: Baseline,
+}
+
+/// How far an endpoint is trusted with clients, from best to worst.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Tier {
+    #[default]
+    Regular,
+    /// The Service `kubernetes` lists a trusted address, and not this one.
+    Unlisted,
+    /// Only that Service has named the address, and the [baseline](super::baseline) lacks it.
+    Unsigned,
 }
 
 #[derive(Debug, Default)]
@@ -44,7 +56,9 @@ pub(super) struct Entry {
     /// The addresses under which the Service `kubernetes` lists this apiserver, or did so recently.
     /// For this node's own apiserver, they can differ from the address that this node dials.
     pub(super) service_addresses: Vec<Endpoint>,
-    pub(super) is_last_resort: bool,
+    /// The Service lists other addresses, trusted or not. Pods follow that list in any case.
+    pub(super) is_omitted: bool,
+    pub(super) tier: Tier,
     /// The apiserver's state as its own node gossips it; `None` while that node is silent.
     pub(super) status: Option<ApiserverState>,
     /// Why the apiserver is not ready, as its own node gossips it together with `status`.
@@ -58,6 +72,10 @@ impl Entry {
 
     pub(super) fn is_load_balancer(&self) -> bool {
         is_load_balancer(&self.sources)
+    }
+
+    pub(super) fn is_last_resort(&self) -> bool {
+        self.tier != Tier::Regular
     }
 
     pub(super) fn is_configured(&self) -> bool {
@@ -97,7 +115,7 @@ impl EndpointInputs {
             }
         }
 
-        self.apply_list(&mut set.entries);
+        self.apply_list(&mut set);
         set
     }
 
@@ -136,26 +154,54 @@ impl EndpointInputs {
         Some(entry)
     }
 
-    fn apply_list(&self, entries: &mut BTreeMap<Endpoint, Entry>) {
-        let from = |source| {
-            let all = self.configuration.endpoints.iter();
-            all.filter(|configured| configured.source == source)
-                .map(|configured| configured.endpoint)
-                .collect::<BTreeSet<_>>()
-        };
-        let (listed, departed) = (from(Source::Service), from(Source::Departed));
-        for (endpoint, entry) in entries {
+    fn apply_list(&self, set: &mut EndpointSet) {
+        let listed = self.configuration.endpoints_of(Source::Service);
+        let departed = self.configuration.endpoints_of(Source::Departed);
+        let has_trusted_address = listed
+            .iter()
+            .any(|address| self.is_trusted(*address, &set.entries));
+        // A forged list must not displace the real apiservers.
+        if !has_trusted_address && self.configuration.demands_signatures() {
+            for endpoint in self.baseline.addresses() {
+                if !set.entries.contains_key(&endpoint) {
+                    self.add(set, endpoint, Source::Cache);
+                }
+            }
+        }
+
+        let mut unsigned = BTreeSet::from_iter(set.entries.keys().copied());
+        unsigned.retain(|address| !self.is_trusted(*address, &set.entries));
+        for (endpoint, entry) in &mut set.entries {
             let mut addresses = BTreeSet::from([*endpoint]);
             if entry.is_local() {
                 addresses.extend(&self.advertised);
             }
             let is_chosen =
                 |source: &Source| matches!(source, Source::Static | Source::LoadBalancer);
-            entry.is_last_resort = !listed.is_empty()
+            entry.is_omitted = !listed.is_empty()
                 && listed.is_disjoint(&addresses)
                 && !entry.sources.iter().any(is_chosen);
+            entry.tier = if unsigned.contains(endpoint) {
+                Tier::Unsigned
+            } else if entry.is_omitted && has_trusted_address {
+                Tier::Unlisted
+            } else {
+                Tier::Regular
+            };
             addresses.retain(|address| listed.contains(address) || departed.contains(address));
             entry.service_addresses = Vec::from_iter(addresses);
         }
+    }
+
+    /// Whether anything but a later version of the Service's list vouches for this address.
+    fn is_trusted(&self, address: Endpoint, entries: &BTreeMap<Endpoint, Entry>) -> bool {
+        let is_independent =
+            |source: &Source| !matches!(source, Source::Service | Source::Departed);
+        let entry = entries.get(&address);
+        !self.configuration.demands_signatures()
+            || entry.is_some_and(|entry| entry.sources.iter().any(is_independent))
+            || self.advertised.contains(&address)
+            || self.learnt.contains(&address)
+            || self.baseline.addresses().any(|first| first == address)
     }
 }

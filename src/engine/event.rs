@@ -27,6 +27,9 @@ pub enum Event {
     OwnListeners(BTreeSet<Endpoint>),
     /// The apiserver addresses that an earlier run of the agent saved.
     Cached(Vec<Endpoint>),
+    /// The [baseline](super::baseline) that an earlier run saved; [`None`] if there is none. Send this
+    /// once, after [`Event::Cached`].
+    Baseline(Option<BTreeSet<Endpoint>>),
     /// The ping histories that the previous agent process handed over.
     Inherited(Vec<(Endpoint, History)>),
 
@@ -63,6 +66,8 @@ pub enum Effect {
     Publish(LocalHealth),
     /// Save these apiserver addresses to disk, for the agent's next start.
     SaveEndpoints(BTreeSet<Endpoint>),
+    /// Save this [baseline](super::baseline) to disk, for the agent's next start.
+    SaveBaseline(BTreeSet<Endpoint>),
     /// The endpoint was removed: close its ping connection, and drop its counters.
     ForgetEndpoint(Endpoint),
     /// Write this to the log. A notice has no other effect.
@@ -75,6 +80,8 @@ pub struct Configuration {
     pub endpoints: Vec<Configured>,
     /// Limits the endpoints from gossip and from the Service `kubernetes`.
     pub allowlist: Allowlist,
+    /// The endpoints of [`Source::Service`] come from the API, and not from the operator.
+    pub follows_service: bool,
     pub has_redirect: bool,
     pub steers_pods: bool,
     /// If false, failover only logs that it would reset connections, and `rebalance_after` counts as
@@ -82,6 +89,20 @@ pub struct Configuration {
     pub evicts: bool,
     /// The age from which connections are rebalanced between apiservers; [`None`] for never.
     pub rebalance_after: Option<Duration>,
+}
+
+impl Configuration {
+    pub(super) fn endpoints_of(&self, source: Source) -> BTreeSet<Endpoint> {
+        let all = self.endpoints.iter();
+        all.filter(|configured| configured.source == source)
+            .map(|configured| configured.endpoint)
+            .collect()
+    }
+
+    /// Whether an address that joins the list needs a control-plane node's signature.
+    pub(super) fn demands_signatures(&self) -> bool {
+        self.follows_service && self.allowlist.0.is_empty()
+    }
 }
 
 /// An endpoint that the configuration names.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::endpoint::{Endpoint, Source};
+use super::endpoint_set::Tier;
 use super::event::{
     ApiserverState, Certificate, HealthState, LeftOut, ProbeOutcome, RebalanceCause, ResetReason,
 };
@@ -39,8 +40,13 @@ pub struct Explanation {
     pub readiness_unknown: bool,
     /// Whether the endpoint has declined HTTP/2, so that it cannot be pinged.
     pub lacks_http2: bool,
-    /// Whether the Service `kubernetes` lists other apiservers, and not this one.
+    /// Whether the endpoint gets clients only while others fail: it is `unsigned`, or the Service
+    /// `kubernetes` lists other apiservers, and not this one.
     pub last_resort: bool,
+    /// Whether the address has joined the Service's list later, and no control-plane node has
+    /// announced it.
+    #[serde(default)]
+    pub unsigned: bool,
     /// Seconds in the current state.
     pub state_s: u64,
     /// Seconds since the endpoint was last usable for a second; 0 while it is.
@@ -65,6 +71,7 @@ impl Explanation {
             readiness_unknown: false,
             lacks_http2: false,
             last_resort: false,
+            unsigned: false,
             state_s: 0,
             unready_s: 0,
         }
@@ -85,10 +92,12 @@ impl Explanation {
             None
         } else if monitor.retired.is_some() {
             Some("gets no new connections: no source names it any more")
-        } else if monitor.entry.is_last_resort {
-            Some("a last resort: the Service `kubernetes` does not list it")
         } else {
-            None
+            match monitor.entry.tier {
+                Tier::Regular => None,
+                Tier::Unlisted => Some("a last resort: the Service `kubernetes` does not list it"),
+                Tier::Unsigned => Some("a last resort: no control-plane node has signed it"),
+            }
         };
         // An apiserver that fails `/readyz` soon leaves the Service. Name the cause first.
         let reason = match (exclusion, monitor.reported_state()) {
@@ -113,7 +122,8 @@ impl Explanation {
             preferred: monitor.score.is_some() && monitor.score == preferred,
             readiness_unknown: monitor.is_readiness_unknown(),
             lacks_http2: monitor.pinger.lacks_http2(),
-            last_resort: monitor.entry.is_last_resort,
+            last_resort: monitor.entry.is_last_resort(),
+            unsigned: monitor.entry.tier == Tier::Unsigned,
             state_s: now.since(monitor.tracker.since()).as_secs(),
             unready_s: monitor.tracker.unready_time(now).as_secs(),
         }
@@ -213,7 +223,7 @@ impl Display for RebalanceCause {
             Self::LoadBalancer => {
                 f.write_str("it used the load balancer, and an apiserver is ready")
             }
-            Self::LastResort => f.write_str("the Service `kubernetes` does not list its apiserver"),
+            Self::LastResort => f.write_str("its apiserver is a last resort"),
             Self::Excluded => f.write_str("its endpoint is excluded"),
             Self::NotPreferred => f.write_str("its apiserver is not preferred"),
             Self::WasUnavailable(other) => {

@@ -9,7 +9,7 @@
 //!
 //! | module | decides |
 //! |---|---|
-//! | [`endpoint_set`], [`allowlist`] | which endpoints there are |
+//! | [`endpoint_set`], [`allowlist`], [`baseline`] | which endpoints there are, and which are last resorts |
 //! | [`pinger`], [`detector`] | when the connections of an endpoint are evicted |
 //! | [`monitor`], [`readiness`] | the health state of an endpoint |
 //! | [`probe_schedule`] | when an endpoint is probed |
@@ -23,6 +23,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 pub(crate) mod allowlist;
+mod baseline;
 mod detector;
 pub(crate) mod endpoint;
 mod endpoint_set;
@@ -53,7 +54,8 @@ pub use selection::{Routing, Upstream};
 pub use time::Moment;
 pub(crate) use time::Tick;
 
-use self::endpoint_set::{EndpointInputs, Entry};
+use self::baseline::Baseline;
+use self::endpoint_set::{EndpointInputs, Entry, Tier};
 use detector::{Evidence, History, Interval, ResetReason};
 use event::{HealthState, LeftOut, Notice, PingEvent, PodOrders, RebalanceCause, ResetOrder};
 use monitor::{Context, Monitor};
@@ -62,9 +64,10 @@ use publishing::HealthPublisher;
 use rebalancing::{Origin, Rebalancer};
 use state_tracker::Transition;
 
-/// At startup, the load balancer is withheld for up to this long while apiservers are discovered.
-/// Otherwise all the node's clients would connect through it, and could stay there for days.
-const LOAD_BALANCER_START_DELAY: Duration = Duration::from_millis(500);
+/// At startup, the load balancer and unsigned addresses are withheld for up to this long while
+/// apiservers are discovered. Otherwise all the node's clients would connect through them, and could
+/// stay there for days.
+const DISCOVERY_TIME: Duration = Duration::from_millis(500);
 /// How long the engine at least keeps monitoring a removed endpoint. A dial to it may still be in
 /// progress, and the resulting connection must also be reset if the endpoint fails.
 const RETIREMENT_GRACE: Duration = Duration::from_secs(5);
@@ -152,7 +155,7 @@ impl Engine {
 
     /// When [`Engine::handle`] must be called with [`Event::Wake`], unless another event comes first.
     pub fn next_deadline(&self) -> Moment {
-        let started = Some(Moment::START + LOAD_BALANCER_START_DELAY).filter(|at| *at > self.now);
+        let started = Some(Moment::START + DISCOVERY_TIME).filter(|at| *at > self.now);
         let others = started.into_iter().chain(self.rebalancer.next_deadline());
         others.fold(self.schedule.due(), Moment::min)
     }
@@ -199,6 +202,11 @@ impl Engine {
                 self.change(|inputs| inputs.own_listeners = addresses);
             }
             Event::Cached(endpoints) => self.change(|inputs| inputs.learnt.extend(endpoints)),
+            Event::Baseline(saved) => {
+                self.change(|inputs| {
+                    inputs.baseline = saved.map_or(Baseline::Unset, Baseline::Set)
+                });
+            }
             Event::Records(records) => self.change(|inputs| inputs.records = records),
             Event::Inherited(histories) => self.inherit(histories),
             Event::Ping(endpoint, event) => self.handle_ping_event(endpoint, event),
@@ -234,7 +242,14 @@ impl Engine {
     /// a `Monitor` that tracks its health. An endpoint that has left the set is marked as retired,
     /// and gets no new connections.
     fn change(&mut self, change: impl FnOnce(&mut EndpointInputs)) {
-        change(&mut self.inputs);
+        let inputs = &mut self.inputs;
+        change(inputs);
+        if let Some(baseline) = inputs
+            .baseline
+            .update(&inputs.configuration, &inputs.records)
+        {
+            self.effects.push(Effect::SaveBaseline(baseline));
+        }
         let set = self.inputs.endpoint_set();
         for monitor in self.monitors.values_mut() {
             if !set.entries.contains_key(&monitor.endpoint) {
@@ -485,23 +500,22 @@ impl Engine {
     fn update_routing(&mut self) {
         let mut eligible: Vec<_> = self.monitors.values().collect();
         eligible.retain(|monitor| monitor.retired.is_none());
-        // An apiserver that is not an endpoint of the Service `kubernetes` is a last resort. Use it
-        // only if all other endpoints fail.
-        let has_failed = |monitor: &Monitor| {
-            matches!(monitor.state(), HealthState::NotReady | HealthState::Down)
-        };
-        if !eligible
-            .iter()
-            .all(|monitor| monitor.entry.is_last_resort || has_failed(monitor))
-        {
-            eligible.retain(|monitor| !monitor.entry.is_last_resort);
+        // Use a last resort only if all endpoints of the better tiers fail.
+        let working = eligible.iter().filter(|monitor| {
+            !matches!(monitor.state(), HealthState::NotReady | HealthState::Down)
+        });
+        if let Some(best) = working.map(|monitor| monitor.entry.tier).min() {
+            eligible.retain(|monitor| monitor.entry.tier <= best);
         }
         eligible.retain(|monitor| monitor.is_trusted() && !monitor.is_withheld(self.now));
         if self.settings.discovers
-            && self.now < Moment::START + LOAD_BALANCER_START_DELAY
+            && self.now < Moment::START + DISCOVERY_TIME
             && !self.context().has_ready_apiserver
         {
             eligible.retain(|monitor| !monitor.entry.is_load_balancer());
+        }
+        if self.now < Moment::START + DISCOVERY_TIME {
+            eligible.retain(|monitor| monitor.entry.tier != Tier::Unsigned);
         }
 
         let candidates: Vec<_> = eligible.into_iter().map(Monitor::candidate).collect();
@@ -647,7 +661,7 @@ impl Engine {
                 continue;
             }
             // A shutdown also makes an apiserver an unready last resort, but is over sooner.
-            let is_abandoned = monitor.entry.is_last_resort
+            let is_abandoned = monitor.entry.is_last_resort()
                 && monitor.tracker.unready_time(self.now) >= policy::LASTING_FAULT_TIME;
             let min_age = match (detour, configuration.rebalance_after) {
                 (Some(_), _) if has_target => Duration::ZERO,
@@ -678,7 +692,7 @@ impl Engine {
             Some(RebalanceCause::Excluded)
         } else if monitor.entry.is_load_balancer() {
             Some(RebalanceCause::LoadBalancer)
-        } else if monitor.entry.is_last_resort && monitor.state() == HealthState::Ready {
+        } else if monitor.entry.is_last_resort() && monitor.state() == HealthState::Ready {
             // A last resort that is not ready may be shutting down, and will then close its
             // connections itself.
             Some(RebalanceCause::LastResort)

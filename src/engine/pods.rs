@@ -39,7 +39,7 @@ pub(super) fn orders(
     };
     let ready = apiservers
         .iter()
-        .filter(|monitor| state(monitor) == HealthState::Ready && !monitor.entry.is_last_resort);
+        .filter(|monitor| state(monitor) == HealthState::Ready && !monitor.entry.is_omitted);
     let fewest_doubts = ready.map(|monitor| doubts(monitor)).min();
 
     let (mut orders, mut is_cut_off) = (PodOrders::default(), false);
@@ -52,7 +52,7 @@ pub(super) fn orders(
                 if apiserver.eviction.is_none()
                     && fewest_doubts.is_none_or(|fewest| doubts(apiserver) <= fewest) =>
             {
-                if !apiserver.entry.is_last_resort {
+                if !apiserver.entry.is_omitted {
                     orders.targets.extend(addresses);
                 }
             }

@@ -76,6 +76,18 @@ impl Harness {
         harness
     }
 
+    /// An enabled worker without `allow-cidrs` that has run for a minute. It has started with the
+    /// baseline `saved`.
+    pub(crate) fn enabled(listed: &[u8], saved: Option<&[u8]>) -> Harness {
+        let mut harness = Harness::unstarted(&[]);
+        harness.configuration.follows_service = true;
+        harness.configure(Source::Service, listed);
+        let saved = saved.map(|numbers| numbers.iter().copied().map(apiserver).collect());
+        harness.handle(Event::Baseline(saved));
+        harness.run_for(secs(60));
+        harness
+    }
+
     pub(crate) fn unstarted(listed: &[u8]) -> Harness {
         let settings = EngineSettings {
             advertised: Vec::new(),
@@ -113,6 +125,18 @@ impl Harness {
             server_name: None,
         }));
         self.handle(Event::Configured(self.configuration.clone()));
+    }
+
+    /// Changes the Service's list as the root service does, which keeps former addresses.
+    pub(crate) fn list(&mut self, numbers: &[u8]) {
+        let endpoints = &mut self.configuration.endpoints;
+        endpoints.retain(|old| !numbers.iter().any(|new| old.endpoint == apiserver(*new)));
+        for old in endpoints {
+            if old.source == Source::Service {
+                old.source = Source::Departed;
+            }
+        }
+        self.configure(Source::Service, numbers);
     }
 
     /// Simulates a control-plane node that gossips its apiserver's address and status.

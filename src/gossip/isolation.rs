@@ -1,5 +1,7 @@
-//! Detects that this node has no live gossip peer, and describes the symptoms for the log and the
-//! node's verdict.
+//! Detects that this node is *isolated*, and describes the symptoms for the log and the node's verdict.
+//!
+//! A node without any live peer gets a warning after seconds. After five minutes without an answer of
+//! a control-plane node it is degraded, because it would hear of lost etcd too late for its leaders.
 
 use std::io;
 use std::net::SocketAddr;
@@ -12,7 +14,8 @@ use super::Record;
 use super::contacts::{Contacts, Identity};
 use super::crypto::OpenError;
 use super::stats::DropReason;
-use crate::protection::verdict::Finding;
+use crate::engine::policy::LASTING_FAULT_TIME;
+use crate::protection::verdict::{Finding, Level};
 use crate::support::text::list;
 
 /// A node is isolated after this time without a live peer.
@@ -24,6 +27,8 @@ const MAX_NAMED_ADDRESSES: usize = 3;
 
 pub(super) struct IsolationWatch {
     last_connected: Instant,
+    /// When this node last had the answers of the control plane, or had no reason to expect any.
+    last_answered: Instant,
     current: Option<Finding>,
     /// The time and text of a recent failure to decrypt or send a datagram.
     error: Option<(Instant, String)>,
@@ -33,6 +38,7 @@ impl IsolationWatch {
     pub(super) fn new(now: Instant) -> IsolationWatch {
         IsolationWatch {
             last_connected: now,
+            last_answered: now,
             current: None,
             error: None,
         }
@@ -74,11 +80,15 @@ impl IsolationWatch {
         contacts: &Contacts,
         has_peer: bool,
     ) {
-        let found = match has_peer {
+        if !misses_control_plane(now, own, contacts) {
+            self.last_answered = now;
+        }
+        let is_lasting = now >= self.last_answered + LASTING_FAULT_TIME;
+        let found = match has_peer && !is_lasting {
             true => None,
             false => self.describe(now, own, contacts),
         };
-        let Some(found) = found else {
+        let Some(mut found) = found else {
             self.last_connected = now;
             if self.current.is_some() {
                 info!("gossip works again");
@@ -86,6 +96,9 @@ impl IsolationWatch {
             self.current = None;
             return;
         };
+        if is_lasting {
+            found.level = Level::Degraded;
+        }
         if now >= self.last_connected + ISOLATION_DELAY {
             if self.current.is_none() {
                 warn!("this node is isolated: {}", found.reason);
@@ -116,10 +129,13 @@ impl IsolationWatch {
             }
             let remedy = "check the control-plane nodes. If one runs as a worker, because it does not \
                           have its apiserver's address (as behind NAT), set `apiservers` there";
-            (observation, remedy)
-        } else if !silent.is_empty() {
-            let remedy = "the cause is unknown: check those machines, their agents and logs, and \
-                          then whether UDP passes";
+            (observation, remedy.to_owned())
+        } else if let Some(first) = silent.first() {
+            let remedy = format!(
+                "the cause is unknown: check those machines, their agents and logs, and then \
+                 open UDP port {} in both directions",
+                first.port()
+            );
             (format!("no answer from {}", name_some(&silent)), remedy)
         } else if contacts
             .seeds
@@ -127,12 +143,12 @@ impl IsolationWatch {
             .is_some_and(|seeds| seeds.is_empty())
         {
             let remedy = "check the names in `seeds`";
-            ("no seed has an address".to_owned(), remedy)
+            ("no seed has an address".to_owned(), remedy.to_owned())
         } else if own.is_control_plane() {
             return None;
         } else {
             let remedy = "set `seeds` to the address of any other node";
-            ("no other node is known".to_owned(), remedy)
+            ("no other node is known".to_owned(), remedy.to_owned())
         };
         if let Some(error) = self.recent_error(now) {
             observation = format!("{observation}, and {error}");
@@ -144,6 +160,17 @@ impl IsolationWatch {
         let (at, text) = self.error.as_ref()?;
         (now < *at + ERROR_LIFETIME).then_some(text)
     }
+}
+
+/// Whether no control-plane node answers, although one should. A control-plane node may be the
+/// cluster's only one, so it misses the others only while a seed is silent.
+fn misses_control_plane(now: Instant, own: &Record, contacts: &Contacts) -> bool {
+    let is_silent_seed = |(address, identity): (SocketAddr, &Identity)| {
+        contacts.is_seed(address)
+            && matches!(identity, Identity::Unknown | Identity::ControlPlane(_))
+    };
+    contacts.live(now).next().is_none()
+        && (!own.is_control_plane() || contacts.identities().any(is_silent_seed))
 }
 
 fn name_some(addresses: &[SocketAddr]) -> String {

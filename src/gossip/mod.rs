@@ -121,7 +121,7 @@ impl Gossip {
         read(self.task.protocol.lock().survey(Instant::now()))
     }
 
-    /// A warning if this node has had no live peer for a while, and [`None`] otherwise.
+    /// The problem if this node is [isolated](isolation), and [`None`] otherwise.
     pub(crate) fn isolation(&self) -> Option<Finding> {
         self.task.protocol.lock().isolation.current().cloned()
     }

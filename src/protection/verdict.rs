@@ -188,9 +188,18 @@ pub(crate) struct Facts<'a> {
     pub(crate) held_addresses: Vec<SocketAddr>,
     /// The addresses of the pods that were connected to the load balancer at their last visit.
     pub(crate) pods_using_load_balancer: &'a [IpAddr],
-    /// Why gossip does not work although it is configured. The finding's level is ignored:
-    /// [`judge`] chooses its own.
+    /// Why gossip does not work although it is configured. [`judge`] may worsen the finding's level.
     pub(crate) without_gossip: Option<Finding>,
+    /// The operator has chosen `gossip-listen: off`.
+    pub(crate) is_gossip_off: bool,
+}
+
+impl Facts<'_> {
+    /// Whether the node learns the apiservers from the Service `kubernetes`.
+    fn has_list(&self) -> bool {
+        let mut all = self.endpoints.iter();
+        all.any(|endpoint| endpoint.sources.contains(&Source::Service))
+    }
 }
 
 /// Whether failover works for each redirected address (`host`) and for pods (`pods`). An address
@@ -285,6 +294,7 @@ pub(crate) fn judge(mut facts: Facts<'_>) -> Verdict {
     findings.extend(judge_redundancy(facts.endpoints));
     findings.extend(judge_gossip(&facts));
     findings.extend(judge_held_addresses(&facts).or(judge_load_balancer(facts.endpoints)));
+    name_unsigned(facts.endpoints, &mut findings);
     findings.sort_by_key(|finding| std::cmp::Reverse(finding.level));
     let level = findings
         .first()
@@ -301,6 +311,9 @@ pub(crate) fn judge(mut facts: Facts<'_>) -> Verdict {
         not_covered.extend(name_pods_using_load_balancer(
             facts.pods_using_load_balancer,
         ));
+        if facts.is_gossip_off && facts.has_list() {
+            not_covered.push("leaders whose apiserver loses etcd (gossip is off)".to_owned());
+        }
     }
     Verdict {
         level,
@@ -373,12 +386,14 @@ fn name_pods_using_load_balancer(pods: &[IpAddr]) -> Option<String> {
 }
 
 fn judge_gossip(facts: &Facts<'_>) -> Option<Finding> {
-    let Finding { reason, remedy, .. } = facts.without_gossip.as_ref()?;
-    // Without gossip, the node stays protected as long as it can discover new apiservers from the
-    // Service `kubernetes`.
-    let is_listed = |endpoint: &Explanation| endpoint.sources.contains(&Source::Service);
-    let (level, effect) = if facts.endpoints.iter().any(is_listed) {
-        (Level::Protected, "lost etcd is noticed later")
+    let Finding {
+        level,
+        reason,
+        remedy,
+    } = facts.without_gossip.as_ref()?;
+    // A node that has the Service's list outlasts a short time without gossip.
+    let (level, effect) = if facts.has_list() {
+        (*level, "lost etcd is noticed later")
     } else {
         (Level::Degraded, "new apiservers stay unknown")
     };
@@ -448,6 +463,7 @@ fn judge_redundancy(endpoints: &[Explanation]) -> Option<Finding> {
     // resort may only be a second address of a listed apiserver.
     let apiservers = endpoints.iter().filter(|endpoint| {
         !is_load_balancer(&endpoint.sources)
+            && !endpoint.unsigned
             && (!endpoint.last_resort || endpoint.sources.contains(&Source::Departed))
     });
     let (lost, left): (Vec<_>, Vec<_>) = apiservers.partition(|apiserver| {
@@ -466,6 +482,41 @@ fn judge_redundancy(endpoints: &[Explanation]) -> Option<Finding> {
         ),
         "check the other apiservers, and the firewalls on the way to them",
     ))
+}
+
+/// Names the listed addresses that no control-plane node has signed. If only they are usable, that is
+/// the cause of the node's other problems, and comes first.
+fn name_unsigned(endpoints: &[Explanation], findings: &mut Vec<Finding>) {
+    let apiservers = endpoints
+        .iter()
+        .filter(|endpoint| !is_load_balancer(&endpoint.sources));
+    let (mut unsigned, trusted): (Vec<_>, Vec<_>) =
+        apiservers.partition(|apiserver| apiserver.unsigned);
+    unsigned.retain(|apiserver| apiserver.sources.contains(&Source::Service));
+    if unsigned.is_empty() {
+        return;
+    }
+    unsigned.sort_by_key(|apiserver| apiserver.endpoint);
+    let addresses: Vec<String> = unsigned
+        .iter()
+        .map(|apiserver| apiserver.endpoint.to_string())
+        .collect();
+    let mut finding = Finding::warning(
+        format!(
+            "the Service's list has gained addresses that no control-plane node has signed, so they are last resorts: {}",
+            addresses.join(", ")
+        ),
+        "if those are your apiservers, run prismesh on their nodes and open its UDP port (by default 7447), or name \
+         the apiservers' networks in allow-cidrs; otherwise repair the EndpointSlice `kubernetes`",
+    );
+    let has_usable = |group: &[&Explanation]| group.iter().any(|apiserver| apiserver.is_usable());
+    if has_usable(&unsigned) && !has_usable(&trusted) {
+        let levels = findings.iter().map(|other| other.level);
+        finding.level = levels.fold(Level::Degraded, Level::max);
+        findings.insert(0, finding);
+    } else {
+        findings.push(finding);
+    }
 }
 
 /// Makes `allow-cidrs` the first finding if it has left the node without an apiserver, and returns
@@ -541,8 +592,8 @@ fn judge_apiservers(endpoints: &[Explanation]) -> Option<Finding> {
         format!(
             "readiness unknown: {unknown} refuses probes, so it would get clients even without etcd"
         ),
-        "unless it is starting, give probes a token: run `prismesh enable` with an administrator's kubeconfig, \
-         upgrade the chart, or set `probe-token-file`",
+        "unless it is starting, give probes a token: run `prismesh enable` on a control-plane node, upgrade the \
+         chart with probeToken=true, or set `probe-token-file`",
     ))
 }
 
@@ -819,6 +870,24 @@ mod tests {
             };
             expect(facts, level, reason);
         }
+    }
+
+    #[test]
+    fn lasting_isolation_degrades_a_node_and_the_choice_of_no_gossip_does_not() {
+        let endpoints = &[known(Service, Ready)];
+        let isolated = Facts {
+            endpoints,
+            without_gossip: Some(Finding::degraded("nothing arrives", "open UDP")),
+            ..Facts::default()
+        };
+        expect(isolated, Degraded, "later without gossip: nothing arrives");
+        let chosen = judge(Facts {
+            endpoints,
+            is_gossip_off: true,
+            ..Facts::default()
+        });
+        assert_eq!((chosen.level, chosen.findings.len()), (Protected, 0));
+        assert!(chosen.to_string().contains("(gossip is off)"), "{chosen}");
     }
 
     #[test]

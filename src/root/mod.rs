@@ -13,4 +13,6 @@ mod node;
 mod pods;
 mod problems;
 mod redirect;
+#[cfg(test)]
+mod samples;
 pub(crate) mod service;

@@ -181,17 +181,6 @@ impl Store for Disk {
     }
 }
 
-/// The directories of `tests/samples`, one for each release.
-pub(crate) fn released_samples() -> Vec<PathBuf> {
-    let entries = Path::new("tests/samples")
-        .read_dir()
-        .unwrap()
-        .map(|entry| entry.unwrap().path());
-    let releases: Vec<PathBuf> = entries.filter(|path| path.is_dir()).collect();
-    assert!(!releases.is_empty());
-    releases
-}
-
 /// Simulates CPU-bound work: advances the paused clock without letting other tasks run.
 pub(crate) fn compute_for(span: Duration) {
     // Poll `advance` only once: it moves the clock before it yields to other tasks.

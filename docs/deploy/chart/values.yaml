@@ -16,12 +16,13 @@ dedicatedPort: false
 pods: false
 # Keeps the load balancer's last addresses in each node's /etc/hosts while its name does not resolve. Mounts that file writable.
 hostsFallback: false
+# Creates a token that never expires, for apiservers that refuse anonymous requests for /readyz. Turn it off if yours allow them.
+probeToken: true
 
 # Settings of the agents, as in /etc/prismesh/config.yaml. They replace what the pods find out, such as seeds and redirect.
-# Set allow-cidrs to the control-plane nodes, with the apiservers' port unless it is 6443: ["10.0.0.0/28:8443"].
 config: {}
 
-# The pods on nodes with this label make and hold the signing keyring. If no node has the label, the agents run without gossip.
+# The pods on nodes with this label make and hold the signing keyring. If no node has the label, the agents have no gossip, and are degraded.
 controlPlaneLabel: node-role.kubernetes.io/control-plane
 # The family of the nodes' primary addresses: IPv4 or IPv6.
 ipFamily: IPv4

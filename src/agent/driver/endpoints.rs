@@ -101,6 +101,7 @@ pub(super) fn named_by(event: &Event) -> Vec<Endpoint> {
             .map(|configured| configured.endpoint)
             .collect(),
         Event::Cached(endpoints) => endpoints.clone(),
+        Event::Baseline(saved) => saved.iter().flatten().copied().collect(),
         Event::Inherited(histories) => histories.iter().map(|(endpoint, _)| *endpoint).collect(),
         Event::Records(records) => records
             .iter()

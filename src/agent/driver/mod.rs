@@ -48,7 +48,7 @@ pub(super) enum Command {
     Configure(Arc<Config>),
     /// Start gossip late, because its keys, its port or the node name were missing at startup.
     StartGossip(Arc<dyn DatagramSocket>, Keyring),
-    /// Use the apiserver and peer addresses that an earlier run saved to disk.
+    /// Use the addresses that an earlier run saved to disk. Sent once, also if there are none.
     Restore(Learnt),
 }
 
@@ -161,7 +161,10 @@ impl Driver {
             }
             Command::StartGossip(socket, keyring) => self.start_gossip(socket, keyring),
             Command::Restore(learnt) => {
-                self.dispatch(Event::Cached(Vec::from_iter(learnt.apiservers)));
+                if self.config.gossip.is_some() {
+                    self.dispatch(Event::Cached(Vec::from_iter(learnt.apiservers)));
+                }
+                self.dispatch(Event::Baseline(learnt.baseline));
                 if let Some(gossip) = self.gossip.get() {
                     gossip.add_contacts(&learnt.peers);
                 }
@@ -219,6 +222,7 @@ impl Driver {
         self.dispatch(Event::Configured(Configuration {
             endpoints: endpoints::configured(&self.config, &resolved),
             allowlist: self.config.allow_cidrs.clone(),
+            follows_service: self.config.follows_service,
             has_redirect: self.config.redirect.is_some(),
             steers_pods: self.config.steer_pods.is_some(),
             evicts: self.config.evict,
@@ -316,6 +320,10 @@ impl Driver {
             Effect::SaveEndpoints(endpoints) => {
                 self.learnt
                     .send_modify(|learnt| learnt.apiservers = endpoints);
+            }
+            Effect::SaveBaseline(baseline) => {
+                self.learnt
+                    .send_modify(|learnt| learnt.baseline = Some(baseline));
             }
             Effect::ForgetEndpoint(endpoint) => {
                 self.counters.forget(endpoint);

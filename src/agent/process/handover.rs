@@ -31,8 +31,6 @@ use serde::{Deserialize, Serialize};
 use tracing::error;
 
 use super::service_manager::{self, MAX_DESCRIPTORS, StoredSocket};
-use crate::engine::Endpoint;
-use crate::engine::event::History;
 use crate::proxy::handover::{ClientConnection, DirectionEnd, Handover, Route, Side};
 use crate::world::real::{socket_of, stream_of};
 
@@ -45,7 +43,10 @@ const CLOSE_DELAY: Duration = Duration::from_millis(200);
 
 #[derive(Serialize, Deserialize)]
 struct State {
-    histories: Vec<(Endpoint, History)>,
+    /// What the engine remembers. It is decoded apart from the connections, which must survive a
+    /// change of its format.
+    #[serde(default)]
+    histories: serde_json::Value,
     connections: Vec<ConnectionState>,
 }
 
@@ -126,7 +127,7 @@ impl Sender {
                     .map(|upstream| (side_state(&upstream.0), upstream.1.clone())),
             };
         let state = State {
-            histories: handover.histories,
+            histories: serde_json::to_value(&handover.histories)?,
             connections: connections.iter().map(connection_state).collect(),
         };
         let mut file = BufWriter::new(&self.state);
@@ -206,7 +207,7 @@ fn read(
     file.rewind()?;
     file.read_line(&mut line)?;
     let state: State = serde_json::from_str(&line)?;
-    handover.histories = state.histories;
+    handover.histories = serde_json::from_value(state.histories).unwrap_or_default();
     let mut side = |SideState { unsent, end }| {
         let mut bytes = Vec::new();
         if (&mut file).take(unsent).read_to_end(&mut bytes)? as u64 != unsent {
@@ -280,6 +281,32 @@ mod tests {
         let unsent: Vec<&[u8]> = sides.map(|side| &side.unsent[..]).collect();
         assert_eq!(unsent, [&b"hello"[..], b"", b"end", b"", b""]);
         assert_eq!(handover.histories.len(), 1);
+    }
+
+    #[tokio::test]
+    async fn connections_survive_any_change_of_the_engines_memory() {
+        for (old, new) in [
+            (r#""good":252"#, r#""good":"many""#),
+            (r#""good":252,"#, ""),
+            (r#""newest":"Unanswered""#, r#""newest":"Later""#),
+            (r#""histories""#, r#""memory""#),
+        ] {
+            let changed = VERSION_1.replace(old, new);
+            assert_ne!(changed, VERSION_1);
+            assert_eq!(read_state(&changed, 5, 3).connections.len(), 3, "{new}");
+        }
+    }
+
+    /// The release that wrote version 1 resets all connections unless it can decode `histories`. So
+    /// if this test fails, write an empty list there, and give the new format another key.
+    #[tokio::test]
+    async fn a_rollback_can_read_what_this_build_writes() {
+        let line = VERSION_1.lines().next().unwrap();
+        let state = State {
+            histories: serde_json::to_value(read_state(VERSION_1, 5, 3).histories).unwrap(),
+            ..serde_json::from_str(line).unwrap()
+        };
+        lab::samples::assert_keeps(line, &state);
     }
 
     #[tokio::test]

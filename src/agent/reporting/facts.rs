@@ -9,6 +9,8 @@ use tracing::info;
 use crate::agent::driver::EngineStatus;
 use crate::agent::shared::{Conditions, SharedState, WaitingFor};
 use crate::config::Config;
+use crate::engine::Moment;
+use crate::engine::policy::LASTING_FAULT_TIME;
 use crate::gossip::Gossip;
 use crate::protection::verdict::{Facts, Finding, Level, Paths, Verdict, judge};
 use crate::support::panics;
@@ -95,7 +97,13 @@ impl SharedState {
                     .iter()
                     .all(|finding| finding.level == Level::Protected) =>
             {
-                Some(Finding::warning(reason, NO_KEYS_REMEDY))
+                // The agent has waited for the keys since its start.
+                let is_lasting = self.world.clock.now() >= Moment::START + LASTING_FAULT_TIME;
+                let level = match is_lasting {
+                    true => Level::Degraded,
+                    false => Level::Protected,
+                };
+                Some(Finding::new(level, reason, NO_KEYS_REMEDY))
             }
             _ => None,
         };
@@ -113,6 +121,7 @@ impl SharedState {
             held_addresses: held.map(|redirect| redirect.address).collect(),
             pods_using_load_balancer: pods.map_or(&[], |pods| &pods.using_load_balancer),
             without_gossip: no_keys.or(isolation),
+            is_gossip_off: config.gossip.is_none(),
         });
 
         if verdict.level == Level::Unprotected {

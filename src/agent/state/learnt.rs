@@ -1,4 +1,5 @@
 //! Saves the addresses learnt from gossip to a file, so that the agent can start during an outage.
+//! The file also has the engine's baseline, because the chart keeps no other file across a reboot.
 //!
 //! The file is neither encrypted nor signed, so that it is usable without a keyring. That is safe:
 //! the addresses are not secret, and an apiserver's certificate is verified before use.
@@ -16,6 +17,7 @@ use tracing::{info, warn};
 
 use crate::config::access;
 use crate::engine::Endpoint;
+use crate::support::json_file::{self, Undecodable};
 use crate::world::Store;
 
 const MAX_FILE_BYTES: usize = 16 << 10;
@@ -32,6 +34,9 @@ pub(crate) struct Learnt {
     pub(crate) apiservers: BTreeSet<Endpoint>,
     /// The gossip addresses of control-plane nodes.
     pub(crate) peers: BTreeSet<SocketAddr>,
+    /// The listed addresses that need no signature; [`None`] before the node's first list.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) baseline: Option<BTreeSet<Endpoint>>,
 }
 
 impl Learnt {
@@ -41,9 +46,13 @@ impl Learnt {
         let is_unknown = self.ca.is_empty() || other.ca.is_empty();
         self.cluster == other.cluster && (is_unknown || !self.ca.is_disjoint(&other.ca))
     }
+
+    fn is_empty(&self) -> bool {
+        self.apiservers.is_empty() && self.peers.is_empty() && self.baseline.is_none()
+    }
 }
 
-/// Passes the saved addresses to `restore`, and then saves each change of `learnt`. Run this in a
+/// Passes the saved addresses, or none, to `restore`, and then saves each change of `learnt`. Run this in a
 /// separate task, so that a slow disk does not delay the agent.
 pub(crate) async fn follow(
     store: Arc<dyn Store>,
@@ -51,8 +60,21 @@ pub(crate) async fn follow(
     learnt: watch::Sender<Learnt>,
     restore: impl AsyncFnOnce(Learnt),
 ) {
-    let mut written = match read(&*store, &path).await {
-        Ok(found) => found,
+    let found = read(&*store, &path).await;
+    let mut written = match found.as_deref().map(json_file::decode) {
+        Ok(Ok(saved)) => saved,
+        Ok(Err(error @ Undecodable::UnknownFormat { .. })) => {
+            warn!(
+                "{} {error}, so no address is saved; install the newer prismesh that wrote it, or \
+                 delete the file and restart the agent",
+                path.display()
+            );
+            return restore(Learnt::default()).await;
+        }
+        Ok(Err(error @ Undecodable::Damaged)) => {
+            warn!(path = %path.display(), "the learnt addresses are ignored: the file {error}");
+            Learnt::default()
+        }
         Err(error) => {
             if error.kind() != io::ErrorKind::NotFound {
                 warn!(path = %path.display(), %error, "the learnt addresses are ignored");
@@ -64,21 +86,24 @@ pub(crate) async fn follow(
         learnt.send_modify(|current| {
             current.apiservers.extend(&written.apiservers);
             current.peers.extend(&written.peers);
+            current.baseline.clone_from(&written.baseline);
             if current.ca.is_empty() {
                 current.ca.clone_from(&written.ca);
             }
         });
         restore(written.clone()).await;
-    } else if written != Learnt::default() {
-        info!(path = %path.display(), "the learnt addresses are ignored: they belong to another CA or `cluster`");
+    } else {
+        if written != Learnt::default() {
+            info!(path = %path.display(), "the learnt addresses are ignored: they belong to another CA or `cluster`");
+        }
+        restore(Learnt::default()).await;
     }
 
     let mut changes = learnt.subscribe();
     loop {
         // Never overwrite the file with empty lists: if a misconfigured CA or cluster name made the
         // agent ignore the file, its addresses are needed again once that is fixed.
-        let is_news =
-            |now: &Learnt| *now != written && !(now.apiservers.is_empty() && now.peers.is_empty());
+        let is_news = |now: &Learnt| *now != written && !now.is_empty();
         let Ok(latest) = changes.wait_for(is_news).await.map(|latest| latest.clone()) else {
             return;
         };
@@ -91,19 +116,17 @@ pub(crate) async fn follow(
 }
 
 /// Reads the file. Fails if its owner or mode would let another user write it.
-async fn read(store: &dyn Store, path: &Path) -> io::Result<Learnt> {
+async fn read(store: &dyn Store, path: &Path) -> io::Result<Vec<u8>> {
     access::state_file(path, &store.access(path).await?, store.user())
         .map_err(|invalid| io::Error::other(invalid.problem))?;
-    Ok(serde_json::from_slice(
-        &store.read(path, MAX_FILE_BYTES).await?,
-    )?)
+    store.read(path, MAX_FILE_BYTES).await
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::agent::state::files::LEARNT;
-    use crate::world::testing::{Disk, released_samples};
+    use crate::world::testing::Disk;
 
     /// Starts from the saved addresses in `file`, as an agent whose CA has the fingerprints `ca`.
     /// Returns the number of apiservers restored.
@@ -133,9 +156,37 @@ mod tests {
         count
     }
 
+    /// Starts from `file`, and learns one address. Returns the file afterwards.
+    async fn file_after_news(file: &str) -> String {
+        let disk = Arc::new(Disk::default());
+        disk.put(LEARNT, file.into());
+        let learnt = watch::Sender::new(Learnt::default());
+        let news = learnt.clone();
+        let restore = async |_| {
+            news.send_modify(|learnt| _ = learnt.peers.insert(([10, 0, 0, 7], 7447).into()));
+        };
+        let path = Path::new("/state").join(LEARNT);
+        let task = follow(disk.clone(), path, learnt, restore);
+        let _ = tokio::time::timeout(Duration::from_mins(1), task).await;
+        String::from_utf8(disk.file(LEARNT).unwrap()).unwrap()
+    }
+
+    #[tokio::test(crate = "lab::virtual_time")]
+    async fn a_damaged_file_is_replaced_and_that_of_a_newer_build_is_not() {
+        let newer = r#"{"apiservers": [{"address": "10.0.0.1:6443"}]}"#;
+        assert_eq!(file_after_news(newer).await, newer);
+        assert!(file_after_news(&newer[..20]).await.contains("10.0.0.7"));
+    }
+
+    #[tokio::test(crate = "lab::virtual_time")]
+    async fn the_baseline_outlasts_other_news() {
+        let file = file_after_news(r#"{"baseline": ["10.0.0.1:6443"]}"#).await;
+        assert!(file.contains("10.0.0.1") && file.contains("10.0.0.7"));
+    }
+
     #[tokio::test(crate = "lab::virtual_time")]
     async fn the_file_counts_only_with_the_same_ca() {
-        for release in released_samples() {
+        for release in lab::samples::releases() {
             let file = std::fs::read(release.join(LEARNT)).unwrap();
             assert_eq!(restored(&file, &["0123"]).await, 2);
             assert_eq!(restored(&file, &["0123", "4567"]).await, 2, "a rotation");

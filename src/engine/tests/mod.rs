@@ -6,6 +6,7 @@ use super::event::*;
 use super::testing::*;
 use super::{Moment, Source, policy};
 
+mod baseline;
 mod endpoints;
 mod evictions;
 mod readiness;

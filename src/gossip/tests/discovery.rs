@@ -36,6 +36,21 @@ async fn a_whole_cluster_can_start_with_a_worker_as_its_seed() {
     .await;
 }
 
+/// A busy node answers as late as a distant one. chitchat then sends its next request before the
+/// answer to the last one has arrived.
+#[tokio::test(crate = "lab::virtual_time")]
+async fn a_new_control_plane_node_is_found_although_answers_are_late() {
+    for delay_ms in [150, 300, 450, 700] {
+        let lan = Lan::new();
+        let (control_plane, worker) = lan.cluster().await;
+        lan.wires.lock().delay = Duration::from_millis(delay_ms);
+        let _fourth = lan.control_plane(4, &[1, 2, 3]);
+        let knows_fourth = |node: &Node| node.apiservers().contains(&4);
+        let all = || control_plane.iter().chain([&worker]);
+        within(secs(15), || all().all(knows_fourth)).await;
+    }
+}
+
 #[tokio::test(crate = "lab::virtual_time")]
 async fn a_seed_may_be_a_vip_that_moves() {
     let lan = Lan::new();
@@ -302,6 +317,36 @@ async fn an_isolated_node_says_what_it_has_observed() {
 
     let _control_plane = lan.control_plane(1, &[]);
     within(secs(15), || cases[1].0.gossip.isolation().is_none()).await;
+}
+
+#[tokio::test(crate = "lab::virtual_time")]
+async fn five_minutes_without_the_control_plane_degrade_a_node() {
+    let lan = Lan::new();
+    let (_control_plane, worker) = lan.cluster().await;
+    // This control-plane node still hears a worker.
+    let fourth = lan.control_plane(4, &[1, 2, 3]);
+    let _its_worker = lan.worker(10, &[4]);
+    let only = lan.control_plane(30, &[]);
+    sleep(secs(30)).await;
+    let level = |node: &Node| node.gossip.isolation().map(|finding| finding.level);
+
+    lan.cut_off(&[4, 10]);
+    sleep(secs(290)).await;
+    assert_eq!(level(&fourth), None);
+    sleep(secs(30)).await;
+    assert_eq!(level(&fourth), Some(Level::Degraded));
+
+    lan.cut_off(&[9]);
+    sleep(secs(290)).await;
+    assert_eq!(level(&worker), Some(Level::Protected));
+    sleep(secs(30)).await;
+    assert_eq!(level(&worker), Some(Level::Degraded));
+    let remedy = worker.gossip.isolation().unwrap().remedy;
+    assert!(remedy.contains("UDP port 7447"), "{remedy}");
+
+    lan.cut_off(&[]);
+    sleep(secs(10)).await;
+    assert_eq!([&worker, &fourth, &only].map(level), [None; 3]);
 }
 
 /// Behind one-to-one NAT, a control-plane node does not recognise its apiserver's public address as

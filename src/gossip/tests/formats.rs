@@ -16,7 +16,6 @@ use crate::gossip::membership;
 use crate::gossip::message::{
     MAX_APISERVER_ADDRESSES, MAX_MEMBERS, Referral, Report, Update, decode, encode,
 };
-use crate::world::testing::released_samples;
 
 fn keyring(release: &Path, name: &str) -> Keyring {
     Keyring::parse(&fs::read(release.join(name)).unwrap()).unwrap()
@@ -46,7 +45,7 @@ fn decode_both_ways<T: serde::Serialize + serde::de::DeserializeOwned>(stored: &
 
 #[test]
 fn released_keyrings_have_the_same_keys() {
-    for release in released_samples() {
+    for release in lab::samples::releases() {
         let [signing, verify_only] =
             ["signing-keyring", "verify-only-keyring"].map(|name| keyring(&release, name));
         assert!(
@@ -65,7 +64,7 @@ fn released_keyrings_have_the_same_keys() {
 
 #[test]
 fn released_datagrams_have_the_same_meaning_in_both_directions() {
-    for release in released_samples() {
+    for release in lab::samples::releases() {
         let datagrams = datagrams(&release);
         assert!(datagrams.iter().map(|datagram| datagram.kind).eq(Kind::ALL));
         let body = |place: usize| Header::split(&datagrams[place].plaintext).unwrap().1;
@@ -92,7 +91,9 @@ fn released_datagrams_have_the_same_meaning_in_both_directions() {
 
 #[test]
 fn missing_fields_new_fields_and_unknown_states_reject_no_record() {
-    let stored = datagrams(&released_samples()[0]).swap_remove(1).plaintext;
+    let stored = datagrams(&lab::samples::releases()[0])
+        .swap_remove(1)
+        .plaintext;
     let update: Update = decode(&stored).unwrap();
 
     let longer = [encode(&update), encode(&("a new field", 7))].concat();

@@ -51,6 +51,38 @@ fn a_single_apiserver_with_a_second_address_causes_no_warning() {
 }
 
 #[test]
+fn unsigned_addresses_are_named_and_degrade_a_node_that_has_no_others() {
+    let mut node = Harness::enabled(&[1, 2], None);
+    node.list(&[1, 2, 4, 5]);
+    node.run_for(secs(5));
+    let named = "last resorts: 10.0.0.4:6443, 10.0.0.5:6443; if those are your apiservers";
+    let verdict = node.verdict();
+    assert!(
+        verdict.starts_with("protected") && verdict.contains(named),
+        "{verdict}"
+    );
+
+    // While the load balancer works, it gets the clients.
+    for (failed, level) in [([1, 2], "unprotected"), ([LOAD_BALANCER; 2], "degraded")] {
+        for number in failed {
+            node.set(number, Server::Refusing);
+        }
+        node.run_for(secs(5));
+        let verdict = node.verdict();
+        let headline = verdict.lines().next().unwrap();
+        assert!(
+            headline.starts_with(level) && headline.contains(named),
+            "{verdict}"
+        );
+    }
+
+    node.announce(4, ApiserverState::Ready);
+    node.announce(5, ApiserverState::Ready);
+    node.run_for(secs(5));
+    assert!(!node.verdict().contains("signed"), "{}", node.verdict());
+}
+
+#[test]
 fn a_starting_apiserver_is_not_shown_as_ready_and_degrades_nothing() {
     let mut node = Harness::new(&[1, 2]);
     node.set(2, Server::Refusing);

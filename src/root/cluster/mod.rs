@@ -30,6 +30,7 @@ use crate::world::real::is_own_address;
 
 mod checks;
 mod endpoint;
+mod own_apiserver;
 
 /// How long to remember an unresponsive apiserver that the Service `kubernetes` no longer lists.
 /// The Service drops an apiserver seconds after it fails, but that apiserver may be the first to
@@ -144,7 +145,8 @@ impl Cluster {
     /// This process cannot look a name up. The state is then incomplete, and must not be saved.
     pub(crate) async fn update(&mut self, inputs: &ClusterInputs<'_>) -> Result<()> {
         self.follow_list(&inputs.objects.listed, inputs.operator);
-        self.find_own_apiserver(&inputs.kubeconfig.ca).await;
+        let ca = &inputs.kubeconfig.ca;
+        self.own_apiserver = own_apiserver::find(self.own_apiserver, &self.listed, ca).await;
         self.cluster_ip = inputs.objects.cluster_ip.or(self.cluster_ip);
         self.endpoint = match self.find_endpoint(inputs).await {
             Ok(endpoint) => endpoint,
@@ -156,22 +158,6 @@ impl Cluster {
         };
         self.tls_server_name = inputs.kubeconfig.tls_server_name();
         Ok(())
-    }
-
-    /// Finds this node's apiserver among the endpoints of the Service `kubernetes`. A new address
-    /// replaces the old one only if an apiserver answers there. Otherwise a forged endpoint could
-    /// restart the agent, because each change of this address does.
-    async fn find_own_apiserver(&mut self, ca: &[u8]) {
-        let known = self.own_apiserver.filter(|own| is_own_address(*own));
-        let listed = self
-            .listed
-            .iter()
-            .copied()
-            .find(|address| is_own_address(*address));
-        self.own_apiserver = match (known, listed) {
-            (Some(old), Some(new)) if old != new && !checks::is_apiserver(ca, new).await => known,
-            _ => listed.or(known),
-        };
     }
 
     /// Updates the apiserver addresses from `listed`, the endpoints of the Service `kubernetes`,
@@ -469,18 +455,6 @@ fn allowed_part(listed: &BTreeSet<SocketAddr>, allowlist: &Allowlist) -> BTreeSe
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[tokio::test]
-    async fn a_listed_port_without_an_apiserver_does_not_change_the_role() {
-        let own = "127.0.0.1:6443".parse().ok();
-        let mut cluster = Cluster {
-            own_apiserver: own,
-            listed: ["127.0.0.1:1".parse().unwrap()].into(),
-            ..Cluster::default()
-        };
-        cluster.find_own_apiserver(b"").await;
-        assert_eq!(cluster.own_apiserver, own);
-    }
 
     fn at(host: u8) -> SocketAddr {
         SocketAddr::from(([10, 0, 0, host], 6443))

@@ -341,3 +341,21 @@ impl DrillResult {
         text
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn scripts_keep_the_fields_of_a_release() {
+        let result = DrillResult {
+            node: "worker-1".into(),
+            passed: true,
+            addresses: vec![([10, 88, 0, 10], 6443).into()],
+            connections: 16,
+            lease_renewed: true,
+            ..DrillResult::default()
+        };
+        lab::samples::assert_keeps(&lab::samples::texts("output/drill.json")[0], &result);
+    }
+}

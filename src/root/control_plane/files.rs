@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::program::Program;
 use crate::config::{Host, HostPort};
 use crate::root::node::client_file::ClientFile;
+use crate::support::json_file::{self, Undecodable};
 use crate::support::text::list;
 use crate::world::real::Place;
 
@@ -180,10 +181,14 @@ impl ControlPlaneFiles {
         }
         let path = self.journal.display();
         let json = fs::read(&self.journal).with_context(|| format!("cannot read {path}"))?;
-        let Ok(journal) = serde_json::from_slice(&json) else {
-            bail!("{path} is damaged; delete it, and restore `server` in kubeadm's files by hand");
-        };
-        Ok(journal)
+        const BY_HAND: &str = "delete it, and restore `server` in kubeadm's files by hand";
+        match json_file::decode(&json) {
+            Ok(journal) => Ok(journal),
+            Err(error @ Undecodable::Damaged) => bail!("{path} {error}; {BY_HAND}"),
+            Err(error) => {
+                bail!("{path} {error}; install the newer prismesh that wrote it, or {BY_HAND}")
+            }
+        }
     }
 
     fn write_journal(&self, journal: &Journal) -> Result<()> {
@@ -249,6 +254,13 @@ mod tests {
 
     const OWN: &str = "10.0.0.11:6443";
     const ENDPOINT: &str = "10.0.0.10:6443";
+
+    #[test]
+    fn the_journal_of_a_release_keeps_all_its_values() {
+        let journals: Vec<Journal> = lab::samples::round_trip("files/control-plane.json");
+        let scheduler = &journals[0].pointed[&Program::Scheduler];
+        assert_eq!(scheduler.earlier_server, "https://10.88.0.11:6443");
+    }
 
     fn node() -> (TempDir, ControlPlaneFiles) {
         let directory = tempfile::tempdir().unwrap();

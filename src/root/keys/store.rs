@@ -9,7 +9,7 @@ use super::secret::{SealingKey, Shared};
 use crate::gossip::crypto::Keyring;
 use crate::root::kubernetes::{Client, Stored, explain, objects};
 use crate::root::node::installers::{SERVICE_ACCOUNT_KEYS, first_existing};
-use crate::root::node::state::{ApiAccess, Enrolment, File, is_deleted, last_agent_settings};
+use crate::root::node::state::{AgentCredentials, ApiAccess, Enrolment, File, is_deleted};
 
 /// Reads and writes the Kubernetes Secret that holds the cluster's gossip keys.
 pub(crate) struct SecretStore {
@@ -100,7 +100,7 @@ pub(crate) fn usable(secret: &Secret, node: &Enrolment) -> Result<Option<Shared>
 
 /// The agent's current keyring, if it can sign gossip records. A worker's keyring cannot.
 pub(crate) fn signing_keyring() -> Result<Option<Keyring>> {
-    let text = last_agent_settings()?.keyring_data;
+    let text = AgentCredentials::read()?.keyring_data;
     Ok(text.and_then(|text| Keyring::parse_for(text.as_bytes(), true).ok()))
 }
 

@@ -11,7 +11,7 @@ use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, anyhow, bail};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
@@ -19,6 +19,7 @@ use tokio::time::{Instant, sleep};
 use super::choices::Choices;
 use crate::admin::Status;
 use crate::config::{AGENT_FILE, Config, MAX_FILE_BYTES, Settings, Sources};
+use crate::support::json_file::{self, Undecodable};
 use crate::world::real::{Files, Place};
 
 /// A channel with the agent's current configuration; [`None`] until a valid one has been read. The
@@ -112,15 +113,26 @@ impl File {
         let Some(json) = self.read()? else {
             return Ok(None);
         };
-        serde_json::from_slice(&json)
-            .with_context(|| format!("{} is damaged; run `prismesh enable`", self.path()))
+        json_file::decode(&json).map_err(|error| self.explain(&error))
     }
 
     /// Like [`File::read_json`], but damaged content counts as no file, so that the caller can replace
-    /// it. A failed read is still an error: the content may be valid.
+    /// it. A failed read and an unknown format are still errors: the content may be valid.
     pub(crate) fn read_unless_damaged<T: DeserializeOwned>(self) -> Result<Option<T>> {
-        let json = self.read()?.unwrap_or_default();
-        Ok(serde_json::from_slice(&json).ok())
+        match json_file::decode(&self.read()?.unwrap_or_default()) {
+            Err(Undecodable::Damaged) => Ok(None),
+            decoded => decoded.map_err(|error| self.explain(&error)),
+        }
+    }
+
+    fn explain(self, error: &Undecodable) -> anyhow::Error {
+        let remedy = match error {
+            Undecodable::Damaged => "run `prismesh enable`",
+            Undecodable::UnknownFormat { .. } => {
+                "install the newer prismesh that wrote it, or delete the file and run `prismesh enable` with all your flags"
+            }
+        };
+        anyhow!("{} {error}; {remedy}", self.path())
     }
 
     /// Whether the file has exactly `content`, the expected permissions and the agent's `group`. If
@@ -237,10 +249,25 @@ pub(crate) async fn agent_status() -> Result<Status> {
     super::status::ask(&agent_config().await?).await
 }
 
-/// The settings that the root service last gave the agent; none if that file is missing or damaged.
-pub(crate) fn last_agent_settings() -> Result<Settings> {
-    let text = File::Agent.read()?.unwrap_or_default();
-    Ok(Settings::from_yaml(AGENT_FILE.as_ref(), &text).unwrap_or_default())
+/// The CA and the keys that the root service last gave the agent. They stay in force if their sources
+/// fail, so they are read even beside the settings of a newer build.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) struct AgentCredentials {
+    pub(crate) ca_data: Option<String>,
+    pub(crate) keyring_data: Option<String>,
+}
+
+impl AgentCredentials {
+    /// Empty if the agent's file is missing or damaged.
+    pub(crate) fn read() -> Result<AgentCredentials> {
+        let text = File::Agent.read()?.unwrap_or_default();
+        Ok(AgentCredentials::parse(&text))
+    }
+
+    pub(crate) fn parse(yaml: &[u8]) -> AgentCredentials {
+        serde_saphyr::from_slice(yaml).unwrap_or_default()
+    }
 }
 
 /// The settings in a file; none if the file does not exist.

@@ -181,11 +181,16 @@ fn found_settings(member: &MemberNode, operator: &Settings) -> Result<Settings> 
         node: member.choices.node.clone(),
         seeds: Some(seeds(cluster, operator)),
         service_endpoints: Some(cluster.listed.iter().map(ToString::to_string).collect()),
-        former_service_endpoints: Some(cluster.departed.keys().map(ToString::to_string).collect()),
         redirect: cluster.endpoint.redirect().map(str::to_owned),
         ca_data: Some(ca::to_pem(ca::parse(&member.ca)?)),
         ..Settings::default()
     };
+    // This setting tells the agent that the list comes from the API, where it can be forged. An
+    // operator's own list needs no signatures.
+    if operator.service_endpoints.is_none() {
+        let departed = cluster.departed.keys().map(ToString::to_string);
+        found.former_service_endpoints = Some(departed.collect());
+    }
     // Setting `apiservers` gives the agent the control-plane role, which needs the signing keyring.
     // Also set it if the keyring's Secret does not exist yet, but this node will be able to decrypt
     // it. Waiting for the Secret would change the role later, and that restarts the agent.
@@ -376,6 +381,23 @@ mod tests {
                 expected,
                 "{key} of {operator:?}"
             );
+        }
+    }
+
+    #[test]
+    fn the_agent_is_told_whether_the_list_comes_from_the_api() {
+        for (operator, expected) in [
+            ("", true),
+            ("allow-cidrs: []", true),
+            ("service-endpoints: [10.0.0.1:6443]", false),
+        ] {
+            let mut node = worker();
+            node.cluster.departed.clear();
+            let text = reconcile(Some(node), operator, None).text(File::Agent);
+            let agent = Settings::from_yaml("a".as_ref(), text.as_bytes()).unwrap();
+            let config = agent.validate(None).unwrap();
+            assert_eq!(config.follows_service, expected, "{operator}");
+            assert!(config.allow_cidrs.0.is_empty());
         }
     }
 

@@ -14,7 +14,7 @@ use crate::root::cluster::Cluster;
 use crate::root::keys::store;
 use crate::root::kubernetes::Kubeconfig;
 use crate::root::node::installers::{CA_FILES, first_existing};
-use crate::root::node::state::{self, Enrolment, File, Writer};
+use crate::root::node::state::{self, AgentCredentials, Enrolment, File, Writer};
 use crate::root::node::user::{Account, check_only_root_can_write};
 use crate::world::real;
 
@@ -54,7 +54,7 @@ pub(crate) fn ignore_finding(problem: anyhow::Error) -> Result<()> {
 pub(crate) async fn node() -> Result<Node> {
     let Some(enrolment) = Enrolment::read()? else {
         return Ok(Node::ConfiguredByHand {
-            last_ca: state::last_agent_settings()?.ca_data,
+            last_ca: AgentCredentials::read()?.ca_data,
         });
     };
     if enrolment.has_left() {

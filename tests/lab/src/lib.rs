@@ -11,6 +11,7 @@
 //! | lost or delayed packets | [`network`], inside a [`netns`] |
 //! | a process that is slow | [`starvation`], [`quota`] |
 //! | a test that not every machine can run | [`needs`] |
+//! | the files of earlier releases | [`samples`] |
 //! | real API servers | [`kubernetes`] |
 //! | a test that takes the same course in each run | [`virtual_time`], [`seed`] |
 //!
@@ -39,6 +40,7 @@ pub mod procfs;
 pub mod programs;
 pub mod quota;
 pub mod request_log;
+pub mod samples;
 pub mod seed;
 pub mod service_manager;
 mod site;

@@ -28,6 +28,18 @@ fn a_new_keyring_is_private_and_never_overwrites_a_file() {
 }
 
 #[test]
+fn key_list_keeps_the_json_of_a_release() {
+    let dir = Directory::new();
+    let keyrings = lab::samples::texts("signing-keyring").into_iter();
+    for (keyring, expected) in keyrings.zip(lab::samples::texts("output/key-list.json")) {
+        dir.write("released", &keyring);
+        let printed = dir.run("key list --json released").stdout;
+        let printed: serde_json::Value = serde_json::from_slice(&printed).unwrap();
+        lab::samples::assert_keeps(&expected, &printed);
+    }
+}
+
+#[test]
 fn key_verify_only_prints_the_verify_only_keyring() {
     let dir = Directory::new();
     let signing = Keyring::parse(&fs::read(dir.path("k")).unwrap()).unwrap();

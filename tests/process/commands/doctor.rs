@@ -52,6 +52,13 @@ async fn a_healthy_node_passes_and_each_check_is_documented() -> Result<()> {
     for id in ["certificates", "clock", "ports", "udp"] {
         expect(&checks, id, "success", "")?;
     }
+    // Scripts that were written for a release find their checks. `expect` reads the same fields.
+    for released in lab::samples::texts("output/doctor.json") {
+        for old in serde_json::from_str::<Vec<Value>>(&released)? {
+            let new = checks.iter().find(|check| check["id"] == old["id"]);
+            ensure!(new.is_some_and(|new| new["detail"].is_string()), "{old}");
+        }
+    }
     let page = fs::read_to_string("docs/reference/DOCTOR.md")?;
     let anchors: Vec<&str> = checks
         .iter()

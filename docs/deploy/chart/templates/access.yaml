@@ -12,6 +12,8 @@ apiVersion: v1
 kind: Secret
 {{ include "prismesh.metadata" (list $ . dict) }}
 {{- end }}
+{{- /* After `helm upgrade --reuse-values` from a chart without this value, it is missing. */}}
+{{- if ne (toString .Values.probeToken) "false" }}
 ---
 # The agents probe with this account's token if the apiservers refuse anonymous requests. Bind no role to this account.
 apiVersion: v1
@@ -25,6 +27,7 @@ type: kubernetes.io/service-account-token
 {{ include "prismesh.metadata" (list $ "-chart-probe" dict) }}
   annotations:
     kubernetes.io/service-account.name: {{ $name }}-chart-probe
+{{- end }}
 {{- range $role := list "control-plane" "worker" }}
 ---
 apiVersion: v1

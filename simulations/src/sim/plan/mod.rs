@@ -445,6 +445,16 @@ lasts: 60s
     }
 
     #[test]
+    fn the_scenarios_of_a_release_keep_all_their_values() {
+        for name in ["full", "defaults"] {
+            let texts = |ending| lab::samples::texts(&format!("scenarios/{name}.{ending}"));
+            for (text, values) in texts("yaml").iter().zip(texts("json")) {
+                lab::samples::assert_keeps(&values, &Plan::parse(text).unwrap());
+            }
+        }
+    }
+
+    #[test]
     fn an_error_says_what_is_wrong_and_where() {
         for (right, wrong, expected) in [
             ("at: 21s", "at: soon", ["line 6", "no span of time"]),

@@ -141,6 +141,9 @@ impl<'a> Findings<'a> {
         let is_unannounced = column.kind == ColumnKind::Unannounced;
         let text = sentence(name, state, &best.reason);
         match state {
+            HealthState::Ready if best.unsigned => Some(ClusterFinding::problem(format!(
+                "No control-plane node has signed {name}, so it is a last resort. Run prismesh on its node, or check the Service"
+            ))),
             HealthState::Ready if best.last_resort => Some(ClusterFinding::problem(format!(
                 "{name} is ready, but the Service does not list it. If this lasts, check its etcd and its advertised address"
             ))),

@@ -9,6 +9,7 @@ use super::options::Options;
 use super::publish::Publisher;
 use crate::config::{HostPort, OPERATOR_FILE, Settings};
 use crate::protection::verdict::Level;
+use crate::report::output::print_error;
 use crate::root::cluster::{Cluster, ClusterEndpoint, ClusterInputs};
 use crate::root::keys::secret::Shared;
 use crate::root::keys::store;
@@ -139,7 +140,7 @@ impl Plan {
         if cluster.own_apiserver.is_none() {
             ensure!(
                 !options.given.control_plane,
-                "--control-plane is for control-plane nodes, and the Service `kubernetes` lists no address of this node"
+                "--control-plane is for control-plane nodes, and no apiserver that the Service `kubernetes` lists answers on this node"
             );
         } else if choices.control_plane {
             ensure!(
@@ -157,7 +158,7 @@ impl Plan {
         self.changed_files().await.map(drop)
     }
 
-    /// Creates or repairs prismesh's Secret and RBAC roles, if the credentials allow that. Returns
+    /// Creates or repairs prismesh's Secrets and RBAC roles, if the credentials allow that. Returns
     /// what changed.
     pub(super) async fn publish(&mut self, options: &Options) -> Result<Vec<String>> {
         let mut changed = Vec::new();
@@ -180,6 +181,17 @@ impl Plan {
         }
         if publisher.rbac().await? {
             changed.push("the RBAC roles".to_owned());
+        }
+        // The token never expires, and every kubelet can read it, so create it only if it is needed.
+        // A policy may forbid it. Clients work all the same, and the verdict says what is lost.
+        if self.needs_token && self.operator.probe_token_file.is_none() {
+            match publisher.probe_token().await {
+                Ok(true) => changed.push("the probe token".to_owned()),
+                Ok(false) => {}
+                Err(error) => print_error(&format!(
+                    "warning: {error:#}. An apiserver refuses anonymous probes, so allow that Secret, or set `probe-token-file`"
+                )),
+            }
         }
         self.objects.secret = Some(secret);
         Ok(changed)

@@ -98,10 +98,9 @@ impl Publisher<'_> {
         Ok(shared.to_secret())
     }
 
-    /// Creates the ServiceAccount for health probes, and the nodes' read-only roles. Returns
-    /// whether anything was created. Existing objects are not updated, so an operator can revoke a
-    /// permission.
-    pub(super) async fn rbac(&self) -> Result<bool> {
+    /// Creates the ServiceAccount for health probes, and its token. Returns whether anything was
+    /// created.
+    pub(super) async fn probe_token(&self) -> Result<bool> {
         let account = ServiceAccount {
             metadata: metadata(NAMESPACE, PROBE),
             automount_service_account_token: Some(false),
@@ -117,8 +116,14 @@ impl Publisher<'_> {
         token
             .annotations_mut()
             .insert("kubernetes.io/service-account.name".into(), PROBE.into());
-        let mut results = vec![self.create(account).await?, self.create(token).await?];
+        let results = [self.create(account).await?, self.create(token).await?];
+        Ok(results.contains(&Stored::Written))
+    }
 
+    /// Creates the nodes' read-only roles. Returns whether anything was created. Existing objects are
+    /// not updated, so an operator can revoke a permission.
+    pub(super) async fn rbac(&self) -> Result<bool> {
+        let mut results = Vec::new();
         // Create the roles in `default` last. A node that can read the EndpointSlice there can then
         // rely on having all its other permissions too.
         for namespace in ["kube-public", NAMESPACE, "default"] {

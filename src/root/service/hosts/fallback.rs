@@ -152,3 +152,12 @@ pub(super) async fn clear(file: &HostsFile, agent: Account) -> Result<()> {
     writer.write(File::LastAnswer, None)?;
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_last_answer_of_a_release_keeps_all_its_values() {
+        let answers: Vec<super::LastAnswer> = lab::samples::round_trip("files/last-answer.json");
+        assert_eq!(answers[0].addresses.len(), 2);
+    }
+}

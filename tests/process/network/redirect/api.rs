@@ -254,6 +254,94 @@ fn a_returning_load_balancer_corrects_a_list_that_changed_in_steps() -> Result<(
     })
 }
 
+#[test]
+fn the_file_of_a_newer_build_stays_as_it_is_and_a_damaged_one_is_replaced() -> Result<()> {
+    in_namespace_as_root(async {
+        let node = enabled_node(json!({"token": "a"})).await?;
+        serve_real_cluster(&node)?;
+        let newer = json!({"listed": [ABANDONED], "endpoint": {"later": 1}}).to_string();
+        fs::write(CLUSTER_FILE, &newer)?;
+        let service = node
+            .start_service(
+                "root",
+                USER,
+                "cannot follow the API: /var/lib/prismesh-root/cluster.json has a format",
+            )
+            .await?;
+        ensure!(service.output().contains("install the newer prismesh"));
+        ensure!(fs::read_to_string(CLUSTER_FILE)? == newer);
+
+        fs::write(CLUSTER_FILE, &newer[..20])?;
+        let is_replaced = async || saved_list() == json!([APISERVER]);
+        let waited = wait_until("the file is replaced", secs(60), is_replaced).await;
+        waited.map(drop).with_context(|| service.output())
+    })
+}
+
+/// Passes each connection to `listener` on to [`APISERVER`].
+fn relay(listener: std::net::TcpListener) -> Result<()> {
+    listener.set_nonblocking(true)?;
+    let listener = tokio::net::TcpListener::from_std(listener)?;
+    tokio::spawn(async move {
+        while let Ok((mut client, _)) = listener.accept().await {
+            tokio::spawn(async move {
+                let mut server = tokio::net::TcpStream::connect(APISERVER).await?;
+                tokio::io::copy_bidirectional(&mut client, &mut server).await
+            });
+        }
+    });
+    Ok(())
+}
+
+#[test]
+fn only_a_server_in_the_nodes_own_network_becomes_its_apiserver() -> Result<()> {
+    const OWN: &str = "198.51.1.1";
+    in_namespace_as_root(async {
+        let node = enabled_node(json!({"token": "a"})).await?;
+        let (list, port) = watch::channel(6443);
+        for address in [LOAD_BALANCER, APISERVER] {
+            let port = port.clone();
+            serve(&node, address, move |path| {
+                if !path.contains("/endpointslices/") {
+                    return Some(failure(403, "Forbidden"));
+                }
+                let mut slice = slice(0..0, *port.borrow());
+                slice["endpoints"][0]["addresses"] = json!([OWN]);
+                Some((200, slice))
+            })?;
+        }
+        let own_after = async |port: u16| {
+            list.send_replace(port);
+            let service = node
+                .start_service(&format!("root-{port}"), USER, "")
+                .await?;
+            let is_read = async || saved_list() == json!([format!("{OWN}:{port}")]);
+            wait_until("the list is read", secs(60), is_read)
+                .await
+                .with_context(|| service.output())?;
+            let cluster: Value = serde_json::from_slice(&fs::read(CLUSTER_FILE)?)?;
+            anyhow::Ok(cluster["own-apiserver"].clone())
+        };
+
+        // A host port hides whatever listens at its number.
+        let _hidden = std::net::TcpListener::bind((OWN, 30443))?;
+        shell(&format!(
+            "nft 'table ip portmap {{ chain output {{ type nat hook output priority -100;
+                ip daddr {OWN} tcp dport 30443 dnat to {APISERVER}; }}; }}'"
+        ))?;
+        ensure!(own_after(30443).await? == Value::Null);
+
+        for port in [6443, 8443] {
+            relay(std::net::TcpListener::bind((OWN, port))?)?;
+        }
+        ensure!(own_after(6443).await? == format!("{OWN}:6443"));
+        for port in [8443, 1] {
+            ensure!(own_after(port).await? == format!("{OWN}:6443"), "{port}");
+        }
+        Ok(())
+    })
+}
+
 /// Sets `allow-cidrs` to one entry.
 fn allow(node: &Node, entry: &str) -> Result<()> {
     let agent = node.agent.clone().flag("--allow-cidr", entry);
@@ -353,6 +441,8 @@ fn a_node_follows_its_cluster_while_a_named_file_is_missing() -> Result<()> {
 fn a_listed_relay_cannot_hide_the_repair_of_the_list() -> Result<()> {
     in_namespace_as_root(async {
         let node = enabled_node(json!({"token": "a"})).await?;
+        // This admits the relay, and the real apiserver then needs no signature.
+        allow(&node, "192.0.2.0/24")?;
         // At first, the Service lists host 66, which is `RELAY`, and 31 addresses without a server.
         let (list, listed) = watch::channel(66..98);
         let api = api_with(listed);
