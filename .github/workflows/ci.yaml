@@ -46,6 +46,9 @@ jobs:
       - name: Load the module that a pod network with a bridge needs
         run: apt-get update -qq && apt-get install -y -qq kmod && modprobe br_netfilter
       - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
+        with:
+          # The step `upgrade` builds the last release from the history.
+          fetch-depth: ${{ matrix.step != 'upgrade' && 1 || 0 }}
       - uses: ./.github/actions/setup
         with:
           # The slow steps share one optimised build, which the step `lab` saves.

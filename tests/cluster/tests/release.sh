@@ -25,7 +25,7 @@ each "$nodes" on 'prismesh disable --force >/dev/null; dpkg --purge prismesh >/d
 
 step "helm install, by the notes of the release"
 prepare_for_containers "$nodes"
-quietly on cp-1 "$(grep '^ *helm install' packages/notes.md | sed 's/10\.0\./10.88./')"
+quietly on cp-1 "$(grep '^ *helm install' packages/notes.md)"
 quietly kubectl -n kube-system rollout status --timeout 3m daemonset prismesh-control-plane prismesh-worker
 prints "^registry.example.com/prismesh@sha256:" \
     kubectl -n kube-system get pods --selector app.kubernetes.io/name=prismesh -o 'jsonpath={.items[0].status.containerStatuses[0].imageID}'

@@ -1,9 +1,13 @@
 # All control-plane nodes are replaced at new addresses, and the keys are rotated afterwards. Beside the enabled worker, an agent
-# on the machine lb has only gossip, and a seed that is removed.
+# on the machine lb has only gossip, and a seed that is removed. worker-2 is off meanwhile, and UDP is blocked for worker-3.
 source "$(dirname "$0")/../guides.sh"
 
-create_cluster worker-1
-enable_nodes worker-1
+create_cluster "worker-1 worker-2 worker-3"
+enable_nodes "worker-1 worker-2 worker-3"
+each "worker-1 worker-2 worker-3" wait_for_apiservers
+since=$(ready_since worker-1 worker-3)
+stop_machine worker-2
+on worker-3 iptables --insert OUTPUT -p udp --dport 7447 -j DROP
 install_package lb
 keyring_of worker-1 | on lb 'umask 077; cat >/run/keyring'
 cluster=$(on worker-1 prismesh status --json | jq -r .cluster)
@@ -45,13 +49,38 @@ for pair in cp-3:cp-4 cp-2:cp-5 cp-1:cp-6; do
     each "worker-1 lb" wait_for_apiservers
 done
 
+step "The worker with gossip trusts the new apiservers, and so does the one that was off"
+# trusts_new_apiservers MACHINE
+trusts_new_apiservers() {
+    within 180 prints '^10.88.0.14:6443 10.88.0.15:6443 10.88.0.16:6443$' \
+        on "$1" "prismesh status --json | jq -r '[.upstreams[] | select(.state == \"ready\" and .eligible and .sources != [\"load_balancer\"]).endpoint] | sort | join(\" \")'"
+    gets_verdict "$1" protected
+}
+start_machine worker-2
+each "worker-1 worker-2" trusts_new_apiservers
+
+step "The worker without UDP keeps the API, also without the load balancer, and names the addresses and the port"
+unsigned='has signed.*10.88.0.14:6443, 10.88.0.15:6443, 10.88.0.16:6443.*allow-cidrs'
+gets_verdict worker-3 unprotected "$unsigned"
+kill_load_balancer
+gets_verdict worker-3 degraded "$unsigned"
+within 40 has_renewed_lease worker-3 "$EPOCHSECONDS"
+on lb systemctl start haproxy
+on worker-3 "echo 'allow-cidrs: [10.88.0.0/24]' >/etc/prismesh/config.yaml"
+within 400 has_verdict worker-3 degraded 'without gossip.*open UDP port 7447'
+within 30 lacks signed verdict_of worker-3
+quietly on worker-3 prismesh enable
+on worker-3 'rm /etc/prismesh/config.yaml; iptables --delete OUTPUT -p udp --dport 7447 -j DROP'
+trusts_new_apiservers worker-3
+[[ $(ready_since worker-1 worker-3) == "$since" ]]
+
 step "The agent with only gossip restarts, and finds the new nodes without its seed"
 live_peers() { on "$1" prismesh peers --json | jq -r '[.[] | select(.alive).name] | join(" ")'; }
 on lb systemctl restart agent
 within 30 prints '^cp-4 cp-5 cp-6$' live_peers lb
 wait_for_apiservers lb
 on lb systemctl stop agent
-within 60 prints '^cp-5 cp-6 worker-1$' live_peers cp-4
+within 60 prints '^cp-5 cp-6 worker-1 worker-2 worker-3$' live_peers cp-4
 
 step "The keys are rotated"
 keys() { on "$1" prismesh status --json | jq -r '.keys | join(" ")'; }
@@ -60,4 +89,4 @@ follow cp-4 maintenance#rotate-the-gossip-keys
 [[ $(keys worker-1) == "$(keys cp-4)" && $(keys worker-1) != *"$before"* ]]
 
 step "The old nodes leave the view by themselves"
-prints '^All right: .* nodes live' on cp-4 prismesh status --cluster --wait --nodes 4 --timeout 12m
+prints '^All right: .* nodes live' on cp-4 prismesh status --cluster --wait --nodes 6 --timeout 12m

@@ -86,6 +86,7 @@ rbac() {
     quietly kubectl -n kube-system create secret generic bootstrap-token-abcdef --type bootstrap.kubernetes.io/token \
         --from-literal={token-id=abcdef,token-secret=${token#*.},usage-bootstrap-authentication=true} \
         --from-literal=auth-extra-groups=system:bootstrappers:kubeadm:default-node-token
+    apiservers 6443 --anonymous-auth=false
     enables cp-1 protected
     within 30 on cp-1 test -s $state/probe-token
     probe=$(on cp-1 cat $state/probe-token)

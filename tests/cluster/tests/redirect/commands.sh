@@ -36,10 +36,9 @@ refuses() { changes_nothing "$1" fails_with "$2" on "$1" prismesh enable --pods;
 # recipe ANCHOR FILE: prints a recipe of the guide, with the address and the checksum of this file in /shared.
 recipe() { block "automation#$1" yaml | sed "s|https://packages.example.com\S*|file:///shared/$2|; s|CHECKSUM|$(sha256sum <"$2" | cut -d' ' -f1)|"; }
 
-# The node is protected, has the recipes' allow-cidrs, and can be scraped from another machine.
+# The node is protected, and can be scraped from another machine.
 follows_recipe() {
     is_protected "$1"
-    prints 10.88.0.0/24 on "$1" prismesh config check
     prints '^prismesh_' on lb curl --silent "http://$(address "$1"):7446/metrics"
 }
 

@@ -5,13 +5,24 @@ source "$here/pods.sh"
 
 hardened() {
     local node victim
-    step "The apiservers refuse anonymous requests, and the agents still know their readiness"
+    step "The apiservers begin to refuse anonymous requests. Clients keep working, and the verdict says what to run"
+    lacks prismesh-probe kubectl -n kube-system get secrets,serviceaccounts
     # The health checks of HAProxy and kubelet are anonymous too.
     on lb "sed -i.before '/httpchk/d' /etc/haproxy/haproxy.cfg; systemctl restart haproxy"
     for node in $control_planes; do
         edit_apiserver "$node" 's/^    - kube-apiserver$/&\n    - --anonymous-auth=false/; s/failureThreshold: 24$/&00/'
         prints 401 curl --silent --insecure "https://$(address "$node"):6443/readyz"
     done
+    within 180 all_ready
+    gets_verdict worker-1 degraded 'readiness unknown.*run .prismesh enable'
+    within 40 has_renewed_lease worker-1 "$EPOCHSECONDS"
+
+    step "A policy against tokens does not fail enable. Without it, enable creates the token, and the agents know the readiness again"
+    forbid_tokens
+    on cp-1 prismesh enable &>enable.log
+    prints 'warning: cannot create the Secret prismesh-probe' cat enable.log
+    quietly kubectl delete validatingadmissionpolicybinding no-tokens
+    within 60 prints 'changed: the probe token' on cp-1 prismesh enable
     recover
     for node in $protected; do within 30 readiness_is_unknown "$node" false; done
 
@@ -44,6 +55,27 @@ hardened() {
     for node in $control_planes; do edit_apiserver "$node" '/--anonymous-auth=false/d; s/failureThreshold: 2400$/failureThreshold: 24/'; done
     on lb 'mv /etc/haproxy/haproxy.cfg{.before,}; systemctl restart haproxy'
     recover
+}
+
+forbid_tokens() {
+    quietly kubectl create -f - <<-EOF
+		apiVersion: admissionregistration.k8s.io/v1
+		kind: ValidatingAdmissionPolicy
+		metadata: {name: no-tokens}
+		spec:
+		  matchConstraints:
+		    resourceRules: [{apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [secrets]}]
+		  validations: [{expression: "object.type != 'kubernetes.io/service-account-token'"}]
+		---
+		apiVersion: admissionregistration.k8s.io/v1
+		kind: ValidatingAdmissionPolicyBinding
+		metadata: {name: no-tokens}
+		spec: {policyName: no-tokens, validationActions: [Deny]}
+	EOF
+    for node in $control_planes; do
+        within 60 fails_with no-tokens kubectl --server "https://$(address "$node"):6443" \
+            create secret generic token --type kubernetes.io/service-account-token --dry-run=server
+    done
 }
 
 # edit_apiserver NODE SED_SCRIPT: changes the manifest, and waits for the new apiserver. A graceful shutdown would take a minute.

@@ -1,0 +1,113 @@
+# A cluster that runs the last release is upgraded node by node, and one node rolls back. Needs what `.ci/run upgrade` builds.
+source "$(dirname "$0")/../guides.sh"
+source "$here/pods.sh"
+
+workers="worker-1 worker-2"
+protected="$control_planes $workers"
+leaders_per_node=3
+
+cp "$repository/target/released/prismesh.deb" released.deb
+cp packages/next/*.deb new.deb
+for build in released new; do dpkg --extract $build.deb $build; done
+exits_with 1 cmp {released,new}/usr/bin/prismesh
+
+# runs MACHINE BUILD: both processes are that build.
+runs() {
+    local unit
+    for unit in prismesh prismesh-root; do
+        on "$1" "cmp /shared/$2/usr/bin/prismesh /proc/\$(systemctl show --value --property MainPID $unit)/exe" || return
+    done
+}
+
+is_protected() {
+    wait_for_apiservers "$1"
+    gets_verdict "$1" protected
+    within 60 prints '"pods"' on "$1" "prismesh status --json | jq -c .verdict.covered"
+    within 90 is_redirected "$1" kube-proxy
+}
+
+recover() {
+    within 180 all_ready
+    each "$protected" is_protected
+    for node in $workers; do within 120 all_lead "$node"; done
+}
+
+# Prints the local addresses of the connections that clients have made to the load balancer's address.
+connections_of() {
+    on "$1" ss -Htnp state established dst 10.88.0.10:6443 | awk '$5 ~ /"(kubelet|kube-proxy|curl)"/ { print $3 }' | sort
+}
+
+# change MACHINE BUILD: installs that package by the guide. No connection may end, and a watch without HTTP/2 goes on.
+change() {
+    local before pods marker=marker-$SRANDOM
+    step "$1 changes to the $2 build"
+    on "$1" "rm -f /run/watched; systemd-run --quiet --collect --unit watch curl --silent --http1.1 --no-buffer --output /run/watched \
+        --cacert /shared/ca.crt --cert /shared/admin.crt --key /shared/admin.key 'https://10.88.0.10:6443/api/v1/namespaces/default/configmaps?watch=1'"
+    within 30 on "$1" ls /run/watched
+    is_redirected "$1" curl
+    before=$(connections_of "$1")
+    pods=$(count_events connected $workers)
+
+    follow "$1" maintenance#upgrade-prismesh "PACKAGE=/shared/$2.deb"
+    within 30 runs "$1" "$2"
+    is_protected "$1"
+
+    quietly kubectl create configmap "$marker"
+    within 30 on "$1" grep "$marker" /run/watched
+    lacks . comm -23 <(echo "$before") <(connections_of "$1")
+    [[ $(count_events connected $workers) == "$pods" ]]
+    echo "        $(wc -l <<<"$before") connections have stayed open"
+    on "$1" systemctl stop watch
+}
+
+# Each build's commands read each build's agent.
+status_works() {
+    local build node
+    for build in released new; do
+        for node in cp-1 cp-2; do
+            prints '^All right: .*5 of 5 nodes live' on $node /shared/$build/usr/bin/prismesh status --cluster --wait --nodes 5 --timeout 2m
+        done
+        for node in $workers; do
+            prints '^verdict +protected: .*pods' on "$node" /shared/$build/usr/bin/prismesh status
+            prints cp-3 on "$node" /shared/$build/usr/bin/prismesh peers
+        done
+    done
+}
+
+rotate_on() {
+    local old
+    old=$(keyring_of "$1")
+    follow "$1" maintenance#rotate-the-gossip-keys
+    [[ $(keyring_of "$1") != "$old" ]]
+    within 60 prints '^4$' peers_with_own_keys "$1"
+}
+
+create_cluster "$workers"
+start_add_ons "$protected"
+step "Install the last release, and enable it with --pods"
+each "$protected" on 'dpkg --install /shared/released.deb >/dev/null'
+each "$protected" enable_with_pods
+each "$protected" runs released
+each "$workers" start_leaders
+recover
+
+change cp-1 new
+change worker-1 new
+step "While the builds are mixed, both show the cluster, and both rotate the keys"
+status_works
+rotate_on cp-1
+rotate_on cp-2
+hang
+etcd-stopped
+
+for node in worker-2 cp-2 cp-3; do change $node new; done
+step "enable finds the same choices in the release's files"
+for node in cp-2 worker-2; do prints '^unchanged: ' on $node prismesh enable; done
+
+change cp-1 released
+change worker-1 released
+step "After the rollback, the release reads what the new build has written"
+for node in cp-1 worker-1; do lacks 'damaged|ignored|cannot take over' on $node journalctl --unit "'prismesh*'"; done
+prints '^unchanged: ' on worker-1 prismesh enable
+status_works
+rotate_on cp-2
