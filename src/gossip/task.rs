@@ -33,6 +33,9 @@ const BATCH_FROM_NODES: u32 = 1_000;
 const BATCH_TIME: Duration = Duration::from_millis(50);
 /// A wait for a datagram of at least this long shows that the socket was empty.
 const MIN_IDLE_WAIT: Duration = Duration::from_millis(1);
+/// The datagrams that are handled between two pauses of the budget. Control-plane nodes exchange some
+/// dozens a second. If a starved node handled fewer, its queue would grow until no answer is in time.
+const MIN_BATCH: u32 = 32;
 
 pub(super) struct Task {
     world: World,
@@ -64,7 +67,7 @@ impl Task {
             socket,
             wake: Notify::new(),
             news,
-            budget: Budget::default(),
+            budget: Budget::with_min_batch(MIN_BATCH),
         }
     }
 

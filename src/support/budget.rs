@@ -27,7 +27,11 @@ const MAX_PAUSE: Duration = Duration::from_millis(250);
 const TURN: Duration = Duration::from_micros(200);
 
 #[derive(Default)]
-pub(crate) struct Budget(Mutex<Balance>);
+pub(crate) struct Budget {
+    /// This many pieces of work run between two sleeps, whatever they cost.
+    min_batch: u32,
+    balance: Mutex<Balance>,
+}
 
 #[derive(Default)]
 struct Balance {
@@ -35,9 +39,20 @@ struct Balance {
     paid_at: Option<Instant>,
     /// The time spent working since the last sleep or yield.
     turn: Duration,
+    /// The pieces of work since the last sleep.
+    batch: u32,
 }
 
 impl Budget {
+    /// A budget for cheap pieces of work that must keep a minimum rate. On a starved machine each piece
+    /// seems costly, so a sleep after each one would leave only four a second.
+    pub(crate) fn with_min_batch(min_batch: u32) -> Budget {
+        Budget {
+            min_batch,
+            ..Budget::default()
+        }
+    }
+
     /// Runs `work`, and charges the time spent polling it to the budget. This does not throttle:
     /// `work` must call [`Budget::pause`] for that.
     pub(crate) async fn measure<T>(&self, work: impl Future<Output = T>) -> T {
@@ -55,25 +70,28 @@ impl Budget {
     /// yields to other tasks after each `TURN` of work. Cancel-safe.
     pub(crate) async fn pause(&self) {
         let debt = self.charge();
-        if !debt.is_zero() {
+        let batch = self.balance.lock().batch.saturating_add(1);
+        self.balance.lock().batch = batch;
+        if !debt.is_zero() && batch >= self.min_batch {
             sleep(debt).await;
-        } else if self.0.lock().turn < TURN {
+            self.balance.lock().batch = 0;
+        } else if self.balance.lock().turn < TURN {
             return self.begin();
         } else {
             yield_now().await;
         }
-        self.0.lock().turn = Duration::ZERO;
+        self.balance.lock().turn = Duration::ZERO;
         self.begin();
     }
 
     /// Starts timing a piece of work.
     fn begin(&self) {
-        self.0.lock().working_since = Some(Instant::now());
+        self.balance.lock().working_since = Some(Instant::now());
     }
 
     /// Charges the work since `begin`, and returns how long the caller must pause.
     fn charge(&self) -> Duration {
-        let (now, mut account) = (Instant::now(), self.0.lock());
+        let (now, mut account) = (Instant::now(), self.balance.lock());
         let began = account.working_since.take().unwrap_or(now);
         let paid_at = account.paid_at.unwrap_or(began).max(began) + (now - began) * PRICE;
         let paid_at = paid_at.min(now + CREDIT + MAX_PAUSE);
@@ -104,5 +122,16 @@ mod tests {
         assert_eq!(pause_after(&budget, 100 * CREDIT).await, MAX_PAUSE);
         sleep(CREDIT).await;
         assert_eq!(pause_after(&budget, CREDIT / PRICE).await, Duration::ZERO);
+    }
+
+    #[tokio::test(crate = "lab::virtual_time")]
+    async fn a_batch_shares_one_pause_however_slow_its_pieces_are() {
+        let budget = Budget::with_min_batch(4);
+        let mut pauses = Vec::new();
+        for _ in 0..8 {
+            pauses.push(pause_after(&budget, CREDIT).await);
+        }
+        let batch = [Duration::ZERO, Duration::ZERO, Duration::ZERO, MAX_PAUSE];
+        assert_eq!(pauses, batch.repeat(2));
     }
 }

@@ -53,9 +53,9 @@ ignores() {
     prints "$2 .*last resort" on "$1" "prismesh status | tr -s '[:space:]' ' '"
     within 60 redirect_is_active "$1"
     for _ in {1..20}; do on "$1" curl --silent --fail --max-time 10 --output /dev/null --cacert /shared/ca.crt https://10.88.0.10:6443/version; done
-    on "$1" curl --silent http://127.0.0.1:7446/metrics >metrics-"$1"
-    prints '^prismesh_upstream_connections_total.*10\.88\.0\.1[123]:6443.* [1-9]' cat metrics-"$1"
-    lacks "^prismesh_upstream_connections_total.*\"$2\".* [1-9]" cat metrics-"$1"
+    on "$1" curl --silent http://127.0.0.1:7446/metrics | grep ^prismesh_upstream_dials_total >dials-"$1"
+    prints '10\.88\.0\.1[123]:6443.* [1-9]' cat dials-"$1"
+    lacks "\"$2\".* [1-9]" cat dials-"$1"
 }
 
 create_cluster "$workers"

@@ -85,7 +85,7 @@ rotate_on() {
 create_cluster "$workers"
 start_add_ons "$protected"
 step "Install the last release, and enable it with --pods"
-each "$protected" on 'dpkg --install /shared/released.deb >/dev/null'
+quietly each "$protected" on dpkg --install /shared/released.deb
 each "$protected" enable_with_pods
 each "$protected" runs released
 each "$workers" start_leaders
