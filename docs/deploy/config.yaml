@@ -13,7 +13,8 @@ seeds: ["10.0.0.11:7447", "10.0.0.12:7447", "10.0.0.13:7447"]
 
 # Optional: used while no apiserver is ready.
 #load-balancers: ["api.example.com:6443"]
-# Optional: the networks of the apiservers. Other addresses from gossip or the Service are ignored.
+# Optional: the networks of the apiservers. Other addresses from gossip or the Service are ignored, and the Service's
+# addresses inside them need no signature of a control-plane node. So keep the networks narrow.
 # Name a port other than 6443, as in "10.0.0.0/24:8443".
 #allow-cidrs: ["10.0.0.0/24"]
 # Optional: lets Prometheus scrape from another machine.

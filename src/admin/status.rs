@@ -33,7 +33,7 @@ pub(crate) struct Status {
     pub seeds: Vec<String>,
     /// The ids of the node's gossip keys, the key in use first.
     pub keys: Vec<String>,
-    /// Whether this node has no live peer, or no control-plane node has answered for five minutes.
+    /// Whether this node has no live peer.
     pub isolated: bool,
     /// Seconds since the agent started.
     pub started_s_ago: f64,

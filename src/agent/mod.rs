@@ -331,7 +331,7 @@ impl Drop for Agent {
     }
 }
 
-/// Spawns the task that loads and saves the learnt addresses, unless all endpoints are configured.
+/// Spawns the task that loads and saves the learnt addresses, unless the node has neither gossip nor a list.
 fn start_learnt(
     config: &Config,
     world: &World,
@@ -342,7 +342,7 @@ fn start_learnt(
         ca: world.prober.ca_fingerprints(),
         ..Learnt::default()
     });
-    if config.gossip.is_none() && !config.follows_service {
+    if config.gossip.is_none() && !config.follows_service && config.service_endpoints.is_empty() {
         // The queue is still empty, so this cannot fail.
         let _ = driver.try_send(Command::Restore(Learnt::default()));
         return (learnt, None);

@@ -4,10 +4,16 @@
 //! only the first list that it learns, its *baseline*, and saves that. An address that joins the list
 //! later is *unsigned* until a control-plane node announces it in gossip.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use super::endpoint::{Endpoint, Source};
 use super::event::{Configuration, MemberRecord};
+use super::time::Moment;
+
+/// An address leaves the baseline after the list has lacked it for this long, because a pod may get it
+/// next. The time outlasts the maintenance of a control-plane node that has no prismesh yet.
+const UNLISTED_TIME: Duration = Duration::from_hours(1);
 
 #[derive(Debug, Default)]
 pub(super) enum Baseline {
@@ -16,13 +22,23 @@ pub(super) enum Baseline {
     Unread,
     /// None was saved, so the next list becomes the baseline.
     Unset,
-    Set(BTreeSet<Endpoint>),
+    /// Each address, with the time since which it has been unlisted while gossip worked.
+    Set(BTreeMap<Endpoint, Option<Moment>>),
 }
 
 impl Baseline {
+    pub(super) fn of(addresses: BTreeSet<Endpoint>) -> Baseline {
+        Baseline::Set(
+            addresses
+                .into_iter()
+                .map(|address| (address, None))
+                .collect(),
+        )
+    }
+
     pub(super) fn addresses(&self) -> impl Iterator<Item = Endpoint> {
         let addresses = match self {
-            Baseline::Set(addresses) => Some(addresses),
+            Baseline::Set(addresses) => Some(addresses.keys()),
             Baseline::Unread | Baseline::Unset => None,
         };
         addresses.into_iter().flatten().copied()
@@ -31,6 +47,7 @@ impl Baseline {
     /// Follows the list and gossip. Returns the new baseline if it has changed.
     pub(super) fn update(
         &mut self,
+        now: Moment,
         configuration: &Configuration,
         records: &[MemberRecord],
     ) -> Option<BTreeSet<Endpoint>> {
@@ -38,22 +55,25 @@ impl Baseline {
         if !configuration.follows_service || listed.is_empty() {
             return None;
         }
-        let named = &listed | &configuration.endpoints_of(Source::Departed);
-        let mut signed = records.iter().flat_map(|record| &record.endpoints);
-        let new = match &*self {
-            Baseline::Unread => return None,
-            Baseline::Unset => named,
-            // The operator vouches for these addresses, also after the setting is removed.
-            Baseline::Set(_) if !configuration.demands_signatures() => named,
-            // A pod may get the address of a former apiserver, so forget that. But do so only while
-            // gossip works, because nothing else could vouch for an apiserver that returns.
-            Baseline::Set(old) if signed.any(|address| listed.contains(address)) => old & &named,
-            Baseline::Set(_) => return None,
-        };
-        if matches!(self, Baseline::Set(old) if *old == new) {
-            return None;
+        let before: BTreeSet<Endpoint> = self.addresses().collect();
+        match self {
+            Baseline::Unread => {}
+            Baseline::Set(addresses) if configuration.demands_signatures() => {
+                // Without gossip, forget nothing: nothing could vouch for an apiserver that returns.
+                let mut signed = records.iter().flat_map(|record| &record.endpoints);
+                let has_gossip = signed.any(|address| listed.contains(address));
+                addresses.retain(|_, since| since.is_none_or(|since| now < since + UNLISTED_TIME));
+                for (address, since) in addresses {
+                    let is_ageing = has_gossip && !listed.contains(address);
+                    *since = is_ageing.then(|| since.unwrap_or(now));
+                }
+            }
+            // This is the first list, or the operator vouches for it with `allow-cidrs`.
+            Baseline::Unset | Baseline::Set(_) => {
+                *self = Baseline::of(&listed | &configuration.endpoints_of(Source::Departed));
+            }
         }
-        *self = Baseline::Set(new.clone());
-        Some(new)
+        let after: BTreeSet<Endpoint> = self.addresses().collect();
+        (after != before).then_some(after)
     }
 }

@@ -157,11 +157,10 @@ impl EndpointInputs {
     fn apply_list(&self, set: &mut EndpointSet) {
         let listed = self.configuration.endpoints_of(Source::Service);
         let departed = self.configuration.endpoints_of(Source::Departed);
-        let has_trusted_address = listed
-            .iter()
-            .any(|address| self.is_trusted(*address, &set.entries));
-        // A forged list must not displace the real apiservers.
-        if !has_trusted_address && self.configuration.demands_signatures() {
+        let is_trusted = |address: &Endpoint| self.is_trusted(*address, &set.entries);
+        let has_trusted_address = listed.iter().any(is_trusted);
+        // A forged list must not displace the real apiservers, which the root service may have forgotten.
+        if !listed.iter().chain(&departed).all(is_trusted) {
             for endpoint in self.baseline.addresses() {
                 if !set.entries.contains_key(&endpoint) {
                     self.add(set, endpoint, Source::Cache);

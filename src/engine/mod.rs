@@ -203,9 +203,7 @@ impl Engine {
             }
             Event::Cached(endpoints) => self.change(|inputs| inputs.learnt.extend(endpoints)),
             Event::Baseline(saved) => {
-                self.change(|inputs| {
-                    inputs.baseline = saved.map_or(Baseline::Unset, Baseline::Set)
-                });
+                self.change(|inputs| inputs.baseline = saved.map_or(Baseline::Unset, Baseline::of));
             }
             Event::Records(records) => self.change(|inputs| inputs.records = records),
             Event::Inherited(histories) => self.inherit(histories),
@@ -244,9 +242,10 @@ impl Engine {
     fn change(&mut self, change: impl FnOnce(&mut EndpointInputs)) {
         let inputs = &mut self.inputs;
         change(inputs);
-        if let Some(baseline) = inputs
-            .baseline
-            .update(&inputs.configuration, &inputs.records)
+        if let Some(baseline) =
+            inputs
+                .baseline
+                .update(self.now, &inputs.configuration, &inputs.records)
         {
             self.effects.push(Effect::SaveBaseline(baseline));
         }

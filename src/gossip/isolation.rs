@@ -1,7 +1,8 @@
-//! Detects that this node is *isolated*, and describes the symptoms for the log and the node's verdict.
+//! Detects that this node lacks gossip, and describes the symptoms for the log and the node's verdict.
 //!
-//! A node without any live peer gets a warning after seconds. After five minutes without an answer of
-//! a control-plane node it is degraded, because it would hear of lost etcd too late for its leaders.
+//! A node without any live peer is isolated, which is a warning after seconds. After five minutes
+//! without an answer of a control-plane node, it is degraded even if workers report to it, because it
+//! would hear of lost etcd too late for its leaders.
 
 use std::io;
 use std::net::SocketAddr;
@@ -29,6 +30,7 @@ pub(super) struct IsolationWatch {
     last_connected: Instant,
     /// When this node last had the answers of the control plane, or had no reason to expect any.
     last_answered: Instant,
+    has_peer: bool,
     current: Option<Finding>,
     /// The time and text of a recent failure to decrypt or send a datagram.
     error: Option<(Instant, String)>,
@@ -39,13 +41,19 @@ impl IsolationWatch {
         IsolationWatch {
             last_connected: now,
             last_answered: now,
+            has_peer: false,
             current: None,
             error: None,
         }
     }
 
-    pub(super) fn current(&self) -> Option<&Finding> {
+    pub(super) fn problem(&self) -> Option<&Finding> {
         self.current.as_ref()
+    }
+
+    /// The problem, if this node has no live peer at all.
+    pub(super) fn current(&self) -> Option<&Finding> {
+        self.problem().filter(|_| !self.has_peer)
     }
 
     pub(super) fn handle_unreadable(&mut self, now: Instant, from: SocketAddr, error: OpenError) {
@@ -80,6 +88,7 @@ impl IsolationWatch {
         contacts: &Contacts,
         has_peer: bool,
     ) {
+        self.has_peer = has_peer;
         if !misses_control_plane(now, own, contacts) {
             self.last_answered = now;
         }
@@ -100,7 +109,7 @@ impl IsolationWatch {
             found.level = Level::Degraded;
         }
         if now >= self.last_connected + ISOLATION_DELAY {
-            if self.current.is_none() {
+            if self.current.is_none() && !has_peer {
                 warn!("this node is isolated: {}", found.reason);
             }
             self.current = Some(found);

@@ -121,7 +121,12 @@ impl Gossip {
         read(self.task.protocol.lock().survey(Instant::now()))
     }
 
-    /// The problem if this node is [isolated](isolation), and [`None`] otherwise.
+    /// Why this node [lacks gossip](isolation); [`None`] if it does not.
+    pub(crate) fn problem(&self) -> Option<Finding> {
+        self.task.protocol.lock().isolation.problem().cloned()
+    }
+
+    /// The problem if this node has had no live peer for a while, and [`None`] otherwise.
     pub(crate) fn isolation(&self) -> Option<Finding> {
         self.task.protocol.lock().isolation.current().cloned()
     }

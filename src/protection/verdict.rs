@@ -391,9 +391,18 @@ fn judge_gossip(facts: &Facts<'_>) -> Option<Finding> {
         reason,
         remedy,
     } = facts.without_gossip.as_ref()?;
-    // A node that has the Service's list outlasts a short time without gossip.
     let (level, effect) = if facts.has_list() {
-        (*level, "lost etcd is noticed later")
+        // The only control-plane node misses nothing, although its former peers are still seeds.
+        let has_other_node = facts.endpoints.iter().any(|endpoint| {
+            endpoint.sources.contains(&Source::Service)
+                && !endpoint.sources.contains(&Source::Local)
+        });
+        let level = if has_other_node {
+            *level
+        } else {
+            Level::Protected
+        };
+        (level, "lost etcd is noticed later")
     } else {
         (Level::Degraded, "new apiservers stay unknown")
     };
@@ -881,6 +890,16 @@ mod tests {
             ..Facts::default()
         };
         expect(isolated, Degraded, "later without gossip: nothing arrives");
+        let own = Explanation {
+            sources: vec![Local, Service],
+            ..known(Local, Ready)
+        };
+        let last_control_plane_node = Facts {
+            endpoints: &[own, known(Source::Departed, Down)],
+            without_gossip: Some(Finding::degraded("nothing arrives", "open UDP")),
+            ..Facts::default()
+        };
+        expect(last_control_plane_node, Protected, "nothing arrives");
         let chosen = judge(Facts {
             endpoints,
             is_gossip_off: true,

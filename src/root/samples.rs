@@ -25,6 +25,9 @@ fn settings(name: &str) -> Settings {
 
 #[test]
 fn each_setting_keeps_its_meaning() {
+    for text in texts("files/config.yaml") {
+        Settings::from_yaml("config.yaml".as_ref(), text.as_bytes()).unwrap();
+    }
     let agent = settings("files/agent.yaml");
     let given = Settings {
         ca_data: agent.ca_data,
@@ -79,7 +82,7 @@ fn the_agents_file_opens_and_is_written_in_the_same_way() {
         assert_eq!(text.split_once('\n').unwrap().1, settings.to_yaml());
     }
     let config = settings("files/agent.yaml").validate(None).unwrap();
-    assert_eq!(config.keyring(), Some(&keyring("package")));
+    assert_eq!(config.keyring(), Some(&keyring(0, "package")));
     assert!(config.is_control_plane() && config.follows_service && config.ca.is_some());
 }
 
@@ -120,36 +123,41 @@ fn the_root_services_files_keep_all_their_values() {
     );
 }
 
-fn keyring(installer: &str) -> Keyring {
-    Keyring::parse(texts(&format!("secrets/{installer}-keyring"))[0].as_bytes()).unwrap()
+fn keyring(release: usize, installer: &str) -> Keyring {
+    Keyring::parse(texts(&format!("secrets/{installer}-keyring"))[release].as_bytes()).unwrap()
 }
 
-fn secret(name: &str) -> Secret {
-    serde_json::from_str(&texts(name)[0]).unwrap()
+fn secret(release: usize, name: &str) -> Secret {
+    serde_json::from_str(&texts(name)[release]).unwrap()
 }
 
 #[test]
 fn the_secrets_of_the_package_and_the_chart_give_their_keys() {
-    let of_package = || SealingKey::from_signing_key(texts("secrets/sa.key").remove(0).into());
-    let mut of_chart = secret("secrets/chart-sealing-key.json").data.unwrap();
-    let of_chart = SealingKey::derive(of_chart.remove("key").unwrap().0);
-    for (name, key, keyring) in [
-        ("secrets/package.json", of_package(), keyring("package")),
-        ("files/secret.json", of_package(), keyring("package")),
-        ("secrets/chart.json", of_chart, keyring("chart")),
-    ] {
-        let (secret, key) = (secret(name), key.unwrap());
-        let shared = Shared::parse(&secret).unwrap().unwrap();
-        assert_eq!(shared.cluster, "kubernetes");
-        for key in [Some(&key), None] {
-            let opened = shared.keyring(key).unwrap();
-            assert_eq!(opened.can_sign(), key.is_some(), "{name}");
-            assert_eq!(opened.verify_only_text(), keyring.verify_only_text());
-        }
+    for (release, sa_key) in texts("secrets/sa.key").iter().enumerate() {
+        let of_package = || SealingKey::from_signing_key(sa_key.clone().into());
+        let mut of_chart = secret(release, "secrets/chart-sealing-key.json")
+            .data
+            .unwrap();
+        let of_chart = SealingKey::derive(of_chart.remove("key").unwrap().0);
+        for (name, key, installer) in [
+            ("secrets/package.json", of_package(), "package"),
+            ("files/secret.json", of_package(), "package"),
+            ("secrets/chart.json", of_chart, "chart"),
+        ] {
+            let (secret, key) = (secret(release, name), key.unwrap());
+            let shared = Shared::parse(&secret).unwrap().unwrap();
+            assert_eq!(shared.cluster, "kubernetes");
+            let expected = keyring(release, installer).verify_only_text();
+            for key in [Some(&key), None] {
+                let opened = shared.keyring(key).unwrap();
+                assert_eq!(opened.can_sign(), key.is_some(), "{name}");
+                assert_eq!(opened.verify_only_text(), expected);
+            }
 
-        // Otherwise control-plane nodes of two builds would overwrite each other's Secret.
-        let repaired = Shared::repaired(&secret, &key, None).unwrap().unwrap();
-        assert_eq!(repaired.to_secret().data, secret.data);
+            // Otherwise control-plane nodes of two builds would overwrite each other's Secret.
+            let repaired = Shared::repaired(&secret, &key, None).unwrap().unwrap();
+            assert_eq!(repaired.to_secret().data, secret.data);
+        }
     }
 }
 

@@ -113,13 +113,15 @@ impl<S: AsyncRead + AsyncWrite + Send + Sync + Unpin + Any> Stream for Plain<S> 
     fn reset_on_drop(&mut self) {}
 }
 
-/// An in-memory file system that can simulate a full disk and slow reads.
+/// An in-memory file system that can simulate a full disk, and slow or failing reads.
 #[derive(Default)]
 pub(crate) struct Disk {
     pub(crate) files: Mutex<BTreeMap<PathBuf, Vec<u8>>>,
     pub(crate) full: Mutex<bool>,
     pub(crate) writes: AtomicU64,
     pub(crate) read_time: Mutex<Duration>,
+    /// The errno of each of the next reads.
+    pub(crate) read_errors: Mutex<Vec<i32>>,
 }
 
 impl Disk {
@@ -141,6 +143,9 @@ impl Disk {
 
 impl Store for Disk {
     fn read<'a>(&'a self, path: &'a Path, max: usize) -> BoxFuture<'a, io::Result<Vec<u8>>> {
+        if let Some(errno) = self.read_errors.lock().unwrap().pop() {
+            return Box::pin(std::future::ready(Err(io::Error::from_raw_os_error(errno))));
+        }
         let found = self
             .files
             .lock()

@@ -25,6 +25,7 @@ use crate::engine::{Effect, Endpoint, Event, Explanation, Routing, Source};
 use crate::gossip::crypto::Keyring;
 use crate::gossip::{self, Gossip, News};
 use crate::names::Resolved;
+use crate::protection::verdict::Finding;
 use crate::proxy::Proxy;
 use crate::support::mutex::Mutex;
 use crate::world::{DatagramSocket, Prober, World};
@@ -62,6 +63,7 @@ pub(super) struct EngineStatus {
     pub(super) notes: Vec<String>,
     /// The discovered addresses that are outside `allow-cidrs`.
     pub(super) excluded: Vec<Endpoint>,
+    pub(super) state_file_problem: Option<Finding>,
 }
 
 /// The input channels of the driver.
@@ -140,6 +142,7 @@ impl Driver {
                     cluster_size: self.inputs.news.borrow().cluster_size.max(1),
                     is_own_port_closed: self.engine.inner().is_own_port_closed(),
                     notes: self.ignored_endpoints(),
+                    state_file_problem: self.learnt.borrow().problem.clone(),
                     excluded: self
                         .left_out(LeftOut::NotAllowed)
                         .map(|(endpoint, _)| endpoint)
@@ -165,6 +168,7 @@ impl Driver {
                     self.dispatch(Event::Cached(Vec::from_iter(learnt.apiservers)));
                 }
                 self.dispatch(Event::Baseline(learnt.baseline));
+                self.learnt.send_modify(|own| own.problem = learnt.problem);
                 if let Some(gossip) = self.gossip.get() {
                     gossip.add_contacts(&learnt.peers);
                 }

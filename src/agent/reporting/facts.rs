@@ -77,7 +77,7 @@ impl SharedState {
     pub(super) fn verdict(&self, engine: &EngineStatus) -> Verdict {
         let config = self.config.load();
         let of_parts = self.findings_of_parts(engine);
-        let isolation = self.gossip.get().and_then(Gossip::isolation);
+        let isolation = self.gossip.get().and_then(Gossip::problem);
 
         let mut conditions = self.conditions.lock();
         let mut findings = conditions.findings();
@@ -148,6 +148,7 @@ impl SharedState {
                 "check the disk and the directory's owner",
             ));
         }
+        all.extend(engine.state_file_problem.clone());
         if let Some(count @ 1..) = panics::survived() {
             all.push(Finding::warning(
                 format!("panics in gossip since the start: {count}"),

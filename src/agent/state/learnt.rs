@@ -17,11 +17,14 @@ use tracing::{info, warn};
 
 use crate::config::access;
 use crate::engine::Endpoint;
+use crate::protection::verdict::Finding;
 use crate::support::json_file::{self, Undecodable};
 use crate::world::Store;
+use crate::world::shortage::is_shortage;
 
 const MAX_FILE_BYTES: usize = 16 << 10;
 const MIN_WRITE_INTERVAL: Duration = Duration::from_millis(250);
+const READ_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -37,6 +40,9 @@ pub(crate) struct Learnt {
     /// The listed addresses that need no signature; [`None`] before the node's first list.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) baseline: Option<BTreeSet<Endpoint>>,
+    /// Why the file is neither used nor replaced.
+    #[serde(skip)]
+    pub(crate) problem: Option<Finding>,
 }
 
 impl Learnt {
@@ -60,16 +66,21 @@ pub(crate) async fn follow(
     learnt: watch::Sender<Learnt>,
     restore: impl AsyncFnOnce(Learnt),
 ) {
-    let found = read(&*store, &path).await;
+    let found = read_patiently(&*store, &path).await;
     let mut written = match found.as_deref().map(json_file::decode) {
         Ok(Ok(saved)) => saved,
         Ok(Err(error @ Undecodable::UnknownFormat { .. })) => {
-            warn!(
-                "{} {error}, so no address is saved; install the newer prismesh that wrote it, or \
-                 delete the file and restart the agent",
-                path.display()
+            let problem = Finding::degraded(
+                format!("{} {error}, so no address is saved", path.display()),
+                "install the newer prismesh that wrote it, or delete the file and restart the agent",
             );
-            return restore(Learnt::default()).await;
+            warn!("{problem}");
+            let problem = Some(problem);
+            return restore(Learnt {
+                problem,
+                ..Learnt::default()
+            })
+            .await;
         }
         Ok(Err(error @ Undecodable::Damaged)) => {
             warn!(path = %path.display(), "the learnt addresses are ignored: the file {error}");
@@ -115,6 +126,24 @@ pub(crate) async fn follow(
     }
 }
 
+/// Repeats a read that has failed for a reason outside the file. Going on without the file would
+/// replace it, and make the node trust the current list.
+async fn read_patiently(store: &dyn Store, path: &Path) -> io::Result<Vec<u8>> {
+    loop {
+        match read(store, path).await {
+            Err(error)
+                if is_shortage(&error)
+                    || error.kind() == io::ErrorKind::TimedOut
+                    || error.raw_os_error() == Some(libc::EIO) =>
+            {
+                warn!(path = %path.display(), %error, "cannot read the learnt addresses yet");
+                tokio::time::sleep(READ_RETRY_DELAY).await;
+            }
+            result => return result,
+        }
+    }
+}
+
 /// Reads the file. Fails if its owner or mode would let another user write it.
 async fn read(store: &dyn Store, path: &Path) -> io::Result<Vec<u8>> {
     access::state_file(path, &store.access(path).await?, store.user())
@@ -156,13 +185,16 @@ mod tests {
         count
     }
 
+    const NEWER: &str = r#"{"apiservers": [{"address": "10.0.0.1:6443"}]}"#;
+
     /// Starts from `file`, and learns one address. Returns the file afterwards.
-    async fn file_after_news(file: &str) -> String {
-        let disk = Arc::new(Disk::default());
+    async fn file_after_news(disk: Disk, file: &str) -> String {
+        let disk = Arc::new(disk);
         disk.put(LEARNT, file.into());
         let learnt = watch::Sender::new(Learnt::default());
         let news = learnt.clone();
-        let restore = async |_| {
+        let restore = async |found: Learnt| {
+            assert_eq!(found.problem.is_some(), file == NEWER);
             news.send_modify(|learnt| _ = learnt.peers.insert(([10, 0, 0, 7], 7447).into()));
         };
         let path = Path::new("/state").join(LEARNT);
@@ -173,14 +205,16 @@ mod tests {
 
     #[tokio::test(crate = "lab::virtual_time")]
     async fn a_damaged_file_is_replaced_and_that_of_a_newer_build_is_not() {
-        let newer = r#"{"apiservers": [{"address": "10.0.0.1:6443"}]}"#;
-        assert_eq!(file_after_news(newer).await, newer);
-        assert!(file_after_news(&newer[..20]).await.contains("10.0.0.7"));
+        assert_eq!(file_after_news(Disk::default(), NEWER).await, NEWER);
+        let replaced = file_after_news(Disk::default(), &NEWER[..20]).await;
+        assert!(replaced.contains("10.0.0.7"));
     }
 
     #[tokio::test(crate = "lab::virtual_time")]
-    async fn the_baseline_outlasts_other_news() {
-        let file = file_after_news(r#"{"baseline": ["10.0.0.1:6443"]}"#).await;
+    async fn the_baseline_outlasts_a_failed_read_and_other_news() {
+        let disk = Disk::default();
+        *disk.read_errors.lock().unwrap() = vec![libc::EIO, libc::EMFILE];
+        let file = file_after_news(disk, r#"{"baseline": ["10.0.0.1:6443"]}"#).await;
         assert!(file.contains("10.0.0.1") && file.contains("10.0.0.7"));
     }
 

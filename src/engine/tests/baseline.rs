@@ -82,6 +82,14 @@ fn a_restart_neither_trusts_a_relay_nor_forgets_the_apiservers() {
 }
 
 #[test]
+fn a_list_with_one_real_apiserver_does_not_hide_the_others() {
+    let mut node = Harness::enabled(&[1, RELAY], Some(&[1, 2, 3]));
+    node.refuse(&[1, LOAD_BALANCER]);
+    assert!(node.routing().preferred().eq([2, 3].map(apiserver)));
+    assert!(!node.was_ever_eligible(RELAY));
+}
+
+#[test]
 fn a_slow_disk_makes_no_list_the_first() {
     let mut node = Harness::unstarted(&[]);
     node.configuration.follows_service = true;
@@ -127,17 +135,21 @@ fn without_gossip_new_apiservers_serve_when_the_old_ones_are_gone() {
 }
 
 #[test]
-fn a_former_address_is_forgotten_only_while_gossip_works() {
-    for (has_gossip, is_trusted) in [(true, false), (false, true)] {
+fn an_address_is_forgotten_after_an_hour_off_the_list_while_gossip_works() {
+    for (has_gossip, minutes, is_trusted) in
+        [(true, 59, true), (true, 61, false), (false, 61, true)]
+    {
         let mut node = Harness::enabled(&[1, 2], None);
         if has_gossip {
             node.announce(1, ApiserverState::Ready);
         }
-        node.configure(Source::Service, &[1]);
-        node.run_for(secs(10));
+        // The root service keeps a former address for as long as it answers, as a relay does.
+        node.list(&[1]);
+        node.run_for(secs(60 * minutes));
         node.list(&[1, 2]);
         node.run_for(secs(5));
-        assert_eq!(node.eligible().contains(&2), is_trusted);
+        assert_eq!(node.eligible().contains(&2), is_trusted, "{minutes}");
+        assert_eq!(node.saved_baseline().unwrap().contains(&2), is_trusted);
     }
 }
 
@@ -177,6 +189,7 @@ fn no_sequence_of_lists_makes_a_relay_eligible() {
         if has_gossip {
             node.announce(1, ApiserverState::Ready);
         }
+        node.refuse(&[1, 2]);
         for (list, keeps_former) in steps {
             if !keeps_former {
                 node.configure(Source::Departed, &[]);

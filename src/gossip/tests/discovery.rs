@@ -328,13 +328,14 @@ async fn five_minutes_without_the_control_plane_degrade_a_node() {
     let _its_worker = lan.worker(10, &[4]);
     let only = lan.control_plane(30, &[]);
     sleep(secs(30)).await;
-    let level = |node: &Node| node.gossip.isolation().map(|finding| finding.level);
+    let level = |node: &Node| node.gossip.problem().map(|finding| finding.level);
 
     lan.cut_off(&[4, 10]);
     sleep(secs(290)).await;
     assert_eq!(level(&fourth), None);
     sleep(secs(30)).await;
     assert_eq!(level(&fourth), Some(Level::Degraded));
+    assert_eq!(fourth.gossip.isolation(), None);
 
     lan.cut_off(&[9]);
     sleep(secs(290)).await;

@@ -7,14 +7,17 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-/// The directories of the samples, one for each release, the oldest first.
+const FIRST_RELEASE: &str = "0.1.0-rc.1";
+
+/// The directories of the samples, one for each release. Those of the first release come first, so
+/// that a test can name their values.
 pub fn releases() -> Vec<PathBuf> {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../samples");
     let entries = directory.read_dir().expect("the samples exist").flatten();
     let mut releases: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
     releases.retain(|path| path.is_dir());
-    releases.sort();
-    assert!(!releases.is_empty());
+    releases.sort_by_key(|path| (!path.ends_with(FIRST_RELEASE), path.clone()));
+    assert!(releases[0].ends_with(FIRST_RELEASE));
     releases
 }
 
