@@ -7,15 +7,15 @@ protected="$control_planes $workers"
 
 # start_relay NODE PORT: a pod that passes connections on to cp-2, at its own address and at a host port.
 start_relay() {
-    printf 'listen relay\n  bind :%s\n  mode tcp\n  timeout connect 5s\n  timeout client 1h\n  timeout server 1h\n  server cp-2 10.88.0.12:6443\n' "$2" >"relay-$2.cfg"
+    printf 'listen relay\n  bind :%s\n  mode tcp\n  timeout connect 5s\n  timeout client 1h\n  timeout server 1h\n  server cp-2 10.88.0.12:6443\n' "$2" >"relay-$1-$2.cfg"
     quietly kubectl create -f - <<-EOF
 		apiVersion: v1
 		kind: Pod
-		metadata: {name: relay-$1}
+		metadata: {name: relay-$1-$2}
 		spec:
 		  nodeName: $1
 		  containers:
-		    - {name: relay, image: "shell:1", command: [/usr/sbin/haproxy, -db, -f, /shared/relay-$2.cfg], ports: [{containerPort: $2, hostPort: $2}]}
+		    - {name: relay, image: "shell:1", command: [/usr/sbin/haproxy, -db, -f, /shared/relay-$1-$2.cfg], ports: [{containerPort: $2, hostPort: $2}]}
 	EOF
     within 120 on worker-1 curl --silent --fail --insecure --max-time 5 "https://$(address "$1"):$2/readyz"
 }
@@ -74,8 +74,8 @@ lacks probe kubectl -n kube-system get secrets,serviceaccounts
 
 step "Relays start in pods, with host ports"
 start_relay worker-2 6443
-start_relay cp-1 30443
-pod=$(kubectl get pod relay-worker-2 -o 'jsonpath={.status.podIP}')
+each "cp-1 worker-2" start_relay 30443
+pod=$(kubectl get pod relay-worker-2-6443 -o 'jsonpath={.status.podIP}')
 keep_forgeries
 since=$(ready_since)
 
@@ -96,8 +96,9 @@ ignores worker-1 10.88.0.22:6443
 on cp-3 iptables --delete INPUT -s 10.88.0.21 -p tcp --dport 6443 -j REJECT --reject-with tcp-reset
 on lb systemctl start haproxy
 
-step "The list names only a host port of a control-plane node, which must not sign it"
-forge 30443 10.88.0.11
+# A new pod of the chart reads the list through the ClusterIP, and so through a relay. kube-proxy cannot lead it to its own node's host port.
+step "The list names only host ports. One is that of a control-plane node, which must not sign it"
+forge 30443 10.88.0.11 10.88.0.22
 each "$protected" ignores 10.88.0.11:30443
 [[ $(ready_since) == "$since" ]]
 
