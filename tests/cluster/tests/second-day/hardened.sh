@@ -73,9 +73,18 @@ forbid_tokens() {
 		spec: {policyName: no-tokens, validationActions: [Deny]}
 	EOF
     for node in $control_planes; do
-        within 60 fails_with no-tokens kubectl --server "https://$(address "$node"):6443" \
-            create secret generic token --type kubernetes.io/service-account-token --dry-run=server
+        within 60 fails_with no-tokens try_token "$node"
     done
+}
+
+# try_token NODE: asks this node's apiserver whether it would create a token.
+try_token() {
+    kubectl --server "https://$(address "$1"):6443" create --dry-run=server -f - <<-EOF
+		apiVersion: v1
+		kind: Secret
+		metadata: {name: token, annotations: {kubernetes.io/service-account.name: default}}
+		type: kubernetes.io/service-account-token
+	EOF
 }
 
 # edit_apiserver NODE SED_SCRIPT: changes the manifest, and waits for the new apiserver. A graceful shutdown would take a minute.
