@@ -77,7 +77,7 @@ start_relay worker-2 6443
 each "cp-1 worker-2" start_relay 30443
 pod=$(kubectl get pod relay-worker-2-6443 -o 'jsonpath={.status.podIP}')
 keep_forgeries
-since=$(ready_since)
+since=$(ready_since $protected)
 
 step "The list names a pod beside the apiservers"
 forge 6443 10.88.0.1{1,2,3} "$pod"
@@ -100,7 +100,7 @@ on lb systemctl start haproxy
 step "The list names only host ports. One is that of a control-plane node, which must not sign it"
 forge 30443 10.88.0.11 10.88.0.22
 each "$protected" ignores 10.88.0.11:30443
-[[ $(ready_since) == "$since" ]]
+[[ $(ready_since $protected) == "$since" ]]
 
 step "A worker and that control-plane node reboot"
 for node in worker-1 cp-1; do
