@@ -97,7 +97,7 @@ impl Sender {
 
     /// # Errors
     /// Sending failed. The connections that were not queued for the next agent are reset.
-    pub(super) fn send(self, handover: Handover) -> io::Result<()> {
+    pub(super) fn send(self, handover: &Handover) -> io::Result<()> {
         let connections = &handover.connections;
         let sides = || connections.iter().flat_map(ClientConnection::sides);
         let sockets: Option<Vec<BorrowedFd<'_>>> = sides()

@@ -175,7 +175,7 @@ async fn end(agent: Agent, stop: Stop, mut signals: Signals, heartbeat: &Heartbe
             Ok(sender) => {
                 let handover = agent.hand_over().await;
                 let connections = handover.connections.len();
-                return match sender.send(handover) {
+                return match sender.send(&handover) {
                     Ok(()) => info!(connections, "handed over to the next agent"),
                     Err(error) => error!(%error, "the handover failed: connections are reset"),
                 };
