@@ -60,12 +60,21 @@ change() {
     on "$1" systemctl stop watch
 }
 
+# shows_mixed_cluster MACHINE BUILD: that build's command shows all nodes, and their versions as the only problem.
+shows_mixed_cluster() {
+    local page
+    page=$(on "$1" "/shared/$2/usr/bin/prismesh" status --cluster) || true
+    prints '3 of 3 apiservers ready, 5 of 5 nodes live' echo "$page" &&
+        prints '^problem +Another version' echo "$page" &&
+        lacks '^problem' grep -v 'Another version' <<<"$page"
+}
+
 # Each build's commands read each build's agent.
 status_works() {
     local build node
     for build in released new; do
         for node in cp-1 cp-2; do
-            prints '^All right: .*5 of 5 nodes live' on $node /shared/$build/usr/bin/prismesh status --cluster --wait --nodes 5 --timeout 2m
+            within 120 shows_mixed_cluster $node $build
         done
         for node in $workers; do
             prints '^verdict +protected: .*pods' on "$node" /shared/$build/usr/bin/prismesh status
