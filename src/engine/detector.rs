@@ -51,17 +51,15 @@
 //!
 //! docs/design/decisions/0022-one-failure-detector.md has the alternatives and the measurements.
 
-use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-
+use super::assessment::Assessment;
+use super::event::ApiserverState;
+use super::eviction::{Eviction, ResetReason};
+use super::ping_history::FAULT_INTERVALS;
 use super::policy::PING_INTERVAL;
-use super::selection::Score;
 use super::time::Moment;
 
-/// An endpoint counts as faulty after this many one-second ping intervals without a timely answer.
-const FAULT_INTERVALS: u32 = 5;
 /// All nodes leave a slow apiserver together only for one whose pings have been almost faultless
 /// for this many seconds.
 const FAULTLESS_INTERVALS: u32 = 30;
@@ -82,16 +80,6 @@ const CUT_OFF_INTERVALS: u32 = 7;
 const LOST_FLOW_INTERVALS: u32 = 2;
 /// Connections without HTTP/2 are evicted after this many intervals without a timely answer.
 const SESSION_INTERVALS: u32 = 30;
-/// An apiserver's HTTP/2 connections are evicted once its port has been closed for this many
-/// seconds. Until then, a write may be waiting for a webhook, whose default timeout is 10 s.
-const CLOSED_PORT_INTERVALS: u32 = 12;
-/// A stopping apiserver ends its last connections a minute after it has closed its port. If a port
-/// refuses for longer than this, any connections that remain are behind a firewall, and work.
-const MAX_CLOSED_PORT_INTERVALS: u32 = 70;
-/// A load balancer is assumed to stop using an unreachable apiserver within this many seconds.
-/// Until then, unanswered pings through the load balancer may be blamed on that apiserver instead
-/// of on the load balancer.
-const LOAD_BALANCER_CHECK_INTERVALS: u32 = 60;
 /// When an endpoint stops answering pings, only connections that have received nothing for this
 /// long are reset; the others still work. This is just under the 5 s that it takes to detect the
 /// failure, so connections that stalled with the pings already qualify.
@@ -100,240 +88,13 @@ const QUIET_TIME: Duration = Duration::from_millis(4_500);
 /// waits this long, so that it does not mistake the delay for a fault.
 pub(super) const ETCD_SKEW: Duration = Duration::from_millis(2_500);
 
-/// The outcome of pinging one endpoint for one second.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) enum Interval {
-    /// All pings in this second were answered promptly.
-    Good,
-    /// All pings were answered in time, but one took longer than an idle apiserver needs.
-    Delayed,
-    /// An answer was late, or the kernel had to retransmit a ping.
-    Late,
-    /// The answer to a ping is overdue, although a TCP ACK shows that the ping has arrived. So the
-    /// network works, and the server process is at fault.
-    Unanswered,
-    /// A ping is overdue and has no TCP ACK, and a test connection did not succeed either.
-    Unreachable,
-    /// No ping connection is open. This is not a fault, because established connections may still
-    /// work: a stopping apiserver closes its port first, and a full conntrack table blocks only new
-    /// flows.
-    Unmeasured,
-}
-
-impl Interval {
-    fn is_on_time(self) -> bool {
-        matches!(self, Interval::Good | Interval::Delayed)
-    }
-}
-
-/// The dials that an endpoint has refused since it last accepted one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Refusals {
-    /// The endpoint has answered a ping after a refusal. A stopping apiserver ends the ping
-    /// connection when it closes its port, so a firewall refuses, and established connections work.
-    ByFirewall,
-    /// The number of intervals with a refusal, while there was no ping connection.
-    Counted(u32),
-}
-
-impl Default for Refusals {
-    fn default() -> Refusals {
-        Refusals::NONE
-    }
-}
-
-impl Refusals {
-    pub(super) const NONE: Refusals = Refusals::Counted(0);
-
-    pub(super) fn count(&mut self) {
-        if let Refusals::Counted(intervals) = self {
-            *intervals = intervals.saturating_add(1);
-        }
-    }
-}
-
-/// An endpoint's recent ping outcomes, one per one-second interval.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct History {
-    /// Bit masks of the last 32 intervals, with the newest in bit 0. A bit is set in `good` if all
-    /// answers arrived in time, in `late` if an answer was late or missing, and in `delayed` if it
-    /// was late, missing or delayed.
-    good: u32,
-    late: u32,
-    delayed: u32,
-    /// For how many one-second intervals the current ping has been overdue.
-    unanswered: u32,
-    /// How many of the most recent intervals in a row were [`Interval::Unreachable`].
-    unreachable: u32,
-    /// How many test connections in a row were neither accepted nor refused while there was no ping
-    /// connection. They make no interval late, because established connections may still work.
-    pub(super) unanswered_dials: u32,
-    pub(super) refused_dials: Refusals,
-    /// The newest outcome; [`None`] if that interval was inconclusive.
-    newest: Option<Interval>,
-}
-
-impl History {
-    /// Records the outcome of one ping interval. If this node is `offline` (it reaches no remote
-    /// endpoint), the interval counts as neither good nor late, so that the endpoints are not
-    /// blamed for this node's outage.
-    pub(super) fn push(&mut self, interval: Option<Interval>, offline: bool) {
-        self.newest = interval;
-        let Some(interval) = interval else {
-            return;
-        };
-        self.unanswered = match interval {
-            Interval::Unanswered | Interval::Unreachable => self.unanswered.saturating_add(1),
-            _ => 0,
-        };
-        self.unreachable = match interval {
-            Interval::Unreachable => self.unreachable.saturating_add(1),
-            _ => 0,
-        };
-        if !offline {
-            let is_late = !interval.is_on_time() && interval != Interval::Unmeasured;
-            self.good = self.good << 1 | u32::from(interval.is_on_time());
-            self.late = self.late << 1 | u32::from(is_late);
-            self.delayed = self.delayed << 1 | u32::from(is_late || interval == Interval::Delayed);
-        }
-    }
-
-    /// Resets the counts of how many seconds the endpoint has left a ping unanswered. Called when
-    /// the endpoint responds to a ping or a dial, or when the ping connection closes.
-    pub(super) fn end_silence(&mut self) {
-        self.unanswered = 0;
-        self.unreachable = 0;
-    }
-
-    pub(super) fn unanswered(&self) -> u32 {
-        self.unanswered
-    }
-
-    pub(super) fn is_unmeasured(&self) -> bool {
-        self.newest == Some(Interval::Unmeasured)
-    }
-
-    pub(super) fn is_unreachable(&self) -> bool {
-        self.unreachable > 0
-    }
-
-    /// Whether this apiserver is silent, and a load balancer may still lead to it.
-    pub(super) fn may_silence_load_balancer(&self) -> bool {
-        (self.unanswered > 0 || self.unanswered_dials > 0)
-            && self.unreachable.max(self.unanswered_dials) < LOAD_BALANCER_CHECK_INTERVALS
-    }
-
-    pub(super) fn is_slow(&self) -> bool {
-        self.late_of_last(2 * FAULT_INTERVALS) >= FAULT_INTERVALS
-    }
-
-    /// Whether a stopping apiserver may be serving old watches behind a closed port. That needs a
-    /// refusal of the last dial, because otherwise a new process may already have clients.
-    fn is_draining(&self) -> bool {
-        match self.refused_dials {
-            Refusals::Counted(intervals) => {
-                (CLOSED_PORT_INTERVALS..MAX_CLOSED_PORT_INTERVALS).contains(&intervals)
-                    && self.unanswered_dials == 0
-            }
-            Refusals::ByFirewall => false,
-        }
-    }
-
-    fn is_sudden(&self) -> bool {
-        count_last(self.delayed, FAULTLESS_INTERVALS) < SUDDEN_INTERVALS
-    }
-
-    fn late_of_last(&self, intervals: u32) -> u32 {
-        count_last(self.late, intervals)
-    }
-
-    fn good_of_last(&self, intervals: u32) -> u32 {
-        count_last(self.good, intervals)
-    }
-
-    /// Whether pings were answered in time in the newest second, and in at least `intervals - 1` of
-    /// the last `intervals` seconds.
-    fn is_good_for(&self, intervals: u32) -> bool {
-        self.newest.is_some_and(Interval::is_on_time)
-            && self.good_of_last(intervals) + 1 >= intervals
-    }
-}
-
-fn count_last(mask: u32, intervals: u32) -> u32 {
-    (mask & ((1 << intervals) - 1)).count_ones()
-}
-
-/// What the detector knows about one endpoint.
-#[derive(Clone, Debug)]
-pub(super) struct Evidence {
-    pub(super) history: History,
-    /// For how many intervals the current ping has been without a TCP ACK, whether or not dials work.
-    pub(super) unacknowledged: u32,
-    pub(super) is_load_balancer: bool,
-    /// It is this node's turn to leave the endpoint if it is slow.
-    pub(super) has_turn: bool,
+/// What holds for this node as a whole.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Situation {
+    /// It is this node's turn to leave a slow apiserver.
+    pub(super) is_turn: bool,
     /// A ping to any endpoint was retransmitted recently.
     pub(super) has_loss: bool,
-    /// The endpoint is a possible failover target: a ready apiserver that may get new connections.
-    pub(super) is_reference: bool,
-    /// The endpoint's rank at a moment when it has answered its ping; [`None`] if it gets no new
-    /// connections.
-    pub(super) rank: Option<Score>,
-    /// For how long `/readyz` has not failed.
-    pub(super) ready_time: Duration,
-    /// The apiserver's own node reports that `/readyz` gives no answer.
-    pub(super) has_no_answer: bool,
-    /// The period in which the apiserver is known to have passed the etcd check of its `/readyz`.
-    pub(super) with_etcd: Option<RangeInclusive<Moment>>,
-    /// The period in which the apiserver is known to have failed the etcd check of its `/readyz`.
-    pub(super) without_etcd: Option<RangeInclusive<Moment>>,
-}
-
-/// Which of a failed endpoint's connections to reset, both in the proxy and in pods.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Eviction {
-    pub reason: ResetReason,
-    /// Reset each HTTP/2 connection that has received nothing for this long. Zero resets them all.
-    pub quiet_time_of_http2: Duration,
-    /// The same limit for connections without HTTP/2, such as `kubectl exec`; [`None`] to leave
-    /// them all open.
-    pub quiet_time_of_others: Option<Duration>,
-}
-
-/// Why the proxy resets an established connection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum ResetReason {
-    Dead,
-    WithoutEtcd,
-    Degraded,
-    CutOff,
-    /// The connection may still work, and this is routine in a restart of an apiserver.
-    ClosedPort,
-    /// The connection works, but is reset so that its client reconnects to a preferred upstream.
-    Rebalanced,
-}
-
-impl ResetReason {
-    pub const ALL: [ResetReason; 6] = [
-        ResetReason::Dead,
-        ResetReason::WithoutEtcd,
-        ResetReason::Degraded,
-        ResetReason::CutOff,
-        ResetReason::ClosedPort,
-        ResetReason::Rebalanced,
-    ];
-
-    /// The name in logs and metrics.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            ResetReason::Dead => "dead",
-            ResetReason::WithoutEtcd => "without_etcd",
-            ResetReason::Degraded => "degraded",
-            ResetReason::CutOff => "cut_off",
-            ResetReason::ClosedPort => "closed_port",
-            ResetReason::Rebalanced => "rebalanced",
-        }
-    }
 }
 
 /// How the nodes leave an apiserver that is faulty, but not dead.
@@ -348,14 +109,15 @@ enum Pace {
 }
 
 impl Pace {
-    fn of(endpoint: &Evidence) -> Pace {
+    fn of(endpoint: &Assessment, situation: Situation) -> Pace {
         // Packet loss is no overload, and needs a faultless reference: on a lossy link of this
         // node, some apiserver is on time for a few seconds by chance.
-        if !endpoint.history.is_slow() || endpoint.has_loss {
+        if !endpoint.pings.is_slow() || situation.has_loss {
             Pace::Together
-        } else if endpoint.has_turn {
+        } else if situation.is_turn || endpoint.eviction.is_some() {
+            // A node keeps its turn until its eviction ends.
             Pace::InTurn
-        } else if endpoint.history.is_sudden() {
+        } else if endpoint.pings.delayed_of_last(FAULTLESS_INTERVALS) < SUDDEN_INTERVALS {
             Pace::Together
         } else {
             Pace::AwaitingTurn
@@ -368,37 +130,36 @@ pub(super) fn is_turn(now: Moment, seed: u64) -> bool {
     now.since(Moment::START).as_secs() % TURN_PERIOD_SECONDS == seed % TURN_PERIOD_SECONDS
 }
 
-/// Decides whether to reset the connections to `endpoint`, by comparing it with all `others`.
-pub(super) fn eviction(endpoint: &Evidence, others: &[&Evidence]) -> Option<Eviction> {
-    let history = &endpoint.history;
+/// Decides whether to reset the connections to `endpoint`, by comparing it with the others in `all`.
+pub(super) fn eviction(
+    endpoint: &Assessment,
+    all: &[Assessment],
+    situation: Situation,
+) -> Option<Eviction> {
+    let pings = &endpoint.pings;
     let references = |intervals| {
-        let all = others.iter();
-        all.filter(move |other| other.is_reference && other.history.is_good_for(intervals))
+        all.iter().filter(move |other| {
+            other.endpoint != endpoint.endpoint
+                && other.is_reference(situation.has_loss)
+                && other.pings.is_good_for(intervals)
+        })
     };
 
-    // Pings through a load balancer all reach the same apiserver. So if some apiserver does not
-    // answer direct pings either, it may be the only fault, and the load balancer's other
-    // connections may work. Then declare the load balancer dead only if it also stops sending TCP
-    // ACKs.
-    let may_be_backend =
-        |other: &&Evidence| !other.is_load_balancer && other.history.may_silence_load_balancer();
-    let may_ping_silent_backend =
-        endpoint.is_load_balancer && !history.is_unreachable() && others.iter().any(may_be_backend);
-    let ignores_pings = history.unanswered >= FAULT_INTERVALS
-        && history.late_of_last(FAULT_INTERVALS) == FAULT_INTERVALS
-        && !may_ping_silent_backend;
-    let is_dead = (ignores_pings || history.unanswered_dials >= FAULT_INTERVALS)
+    let ignores_pings = pings.unanswered() >= FAULT_INTERVALS
+        && pings.late_of_last(FAULT_INTERVALS) == FAULT_INTERVALS
+        && !endpoint.may_ping_silent_backend;
+    let is_dead = (ignores_pings || endpoint.dials.unanswered() >= FAULT_INTERVALS)
         && references(FAULT_INTERVALS).next().is_some();
     let stays_dead = if ignores_pings {
-        history.good_of_last(SESSION_INTERVALS) == 0
+        pings.good_of_last(SESSION_INTERVALS) == 0
     } else {
-        history.unanswered_dials >= SESSION_INTERVALS
+        endpoint.dials.unanswered() >= SESSION_INTERVALS
     };
 
     // An overloaded apiserver also fails its etcd check, or leaves `/readyz` unanswered. That must
     // not make all nodes leave together, so the pace applies to those faults too.
-    let pace = Pace::of(endpoint);
-    let may_leave = !endpoint.is_load_balancer && pace != Pace::AwaitingTurn;
+    let pace = Pace::of(endpoint, situation);
+    let may_leave = !endpoint.is_load_balancer() && pace != Pace::AwaitingTurn;
 
     // Reset connections for lost etcd only if another apiserver could reach etcd at the same time.
     // If etcd stalls for all apiservers, failing over would not help.
@@ -413,27 +174,30 @@ pub(super) fn eviction(endpoint: &Evidence, others: &[&Evidence]) -> Option<Evic
 
     // A degraded endpoint still answers now and then. If it ranked first at those times, its
     // clients would return after each eviction.
+    let class = endpoint.class_while_answering();
     let better = |intervals| {
-        references(intervals).filter(|other| endpoint.rank.is_none() || other.rank < endpoint.rank)
+        references(intervals)
+            .filter(move |other| class.is_none() || other.class_while_answering() < class)
     };
-    let is_late = history.newest.is_some() && history.late_of_last(1) == 1 && history.is_slow();
+    let is_late = pings.is_late_now() && pings.is_slow();
     let good_intervals = match pace {
         Pace::InTurn => FAULT_INTERVALS,
         Pace::Together | Pace::AwaitingTurn => FAULTLESS_INTERVALS,
     };
     let is_slower = is_late && better(good_intervals).next().is_some();
-    let is_hung = endpoint.has_no_answer
+    let is_hung = endpoint.readiness == Some(ApiserverState::NoAnswer)
+        && endpoint.is_reported
         && better(FAULTLESS_INTERVALS)
             .any(|other| other.ready_time >= FAULTLESS_INTERVALS * PING_INTERVAL);
     let is_degraded = may_leave && (is_slower || is_hung);
 
     let lost_flows = CUT_OFF_INTERVALS..CUT_OFF_INTERVALS + LOST_FLOW_INTERVALS;
     let is_cut_off =
-        history.unreachable >= CUT_OFF_INTERVALS || lost_flows.contains(&endpoint.unacknowledged);
+        pings.unreachable() >= CUT_OFF_INTERVALS || lost_flows.contains(&endpoint.unacknowledged);
 
     // A load balancer that closes its port can serve its connections for as long as it likes.
-    let is_draining = !endpoint.is_load_balancer
-        && history.is_draining()
+    let is_draining = !endpoint.is_load_balancer()
+        && endpoint.dials.is_draining()
         && references(FAULT_INTERVALS).next().is_some();
 
     let reason = if is_dead {
@@ -464,13 +228,18 @@ pub(super) fn eviction(endpoint: &Evidence, others: &[&Evidence]) -> Option<Evic
 mod tests {
     use super::ResetReason::{CutOff, Dead, Degraded, WithoutEtcd};
     use super::*;
+    use crate::engine::endpoint::{HealthState, Source};
+    use crate::engine::endpoint_set::Entry;
+    use crate::engine::monitor::Monitor;
+    use crate::engine::ping_history::{Interval, PingHistory};
+    use crate::engine::testing;
 
     /// A ready apiserver with 40 intervals. `script` has the last ones, and the others are good.
     ///
     /// The letters are `g` good, `d` delayed, `l` late, `u` unanswered, `x` unreachable and `-`
     /// unmeasured.
-    fn apiserver(script: &str) -> Evidence {
-        let mut history = History::default();
+    fn apiserver(script: &str) -> Assessment {
+        let mut pings = PingHistory::default();
         for letter in format!("{script:g>40}").chars() {
             let interval = match letter {
                 'g' => Interval::Good,
@@ -480,25 +249,41 @@ mod tests {
                 'x' => Interval::Unreachable,
                 _ => Interval::Unmeasured,
             };
-            history.push(Some(interval), false);
+            pings.push(Some(interval), false);
         }
-        Evidence {
-            history,
-            unacknowledged: 0,
-            is_load_balancer: false,
-            has_turn: false,
-            has_loss: false,
-            is_reference: true,
-            rank: None,
+        let address = testing::apiserver(1);
+        let new = Monitor::new(Moment::START, address, address.tag(), Entry::default(), 0);
+        Assessment {
+            pings,
+            state_while_answering: HealthState::Ready,
             ready_time: Duration::from_secs(40),
-            has_no_answer: false,
-            with_etcd: None,
-            without_etcd: None,
+            ..new.assess(Moment::START)
         }
     }
 
-    fn reason(endpoint: &Evidence, other: &Evidence) -> Option<ResetReason> {
-        eviction(endpoint, &[other]).map(|eviction| eviction.reason)
+    /// `other` is eligible for new connections, and `endpoint` is not.
+    fn reason_in(
+        situation: Situation,
+        endpoint: &Assessment,
+        other: &Assessment,
+    ) -> Option<ResetReason> {
+        let other = Assessment {
+            endpoint: testing::apiserver(2),
+            score: Some(other.class()),
+            ..other.clone()
+        };
+        eviction(endpoint, &[other], situation).map(|eviction| eviction.reason)
+    }
+
+    fn reason(endpoint: &Assessment, other: &Assessment) -> Option<ResetReason> {
+        reason_in(Situation::default(), endpoint, other)
+    }
+
+    fn turn(is_turn: bool) -> Situation {
+        Situation {
+            is_turn,
+            has_loss: false,
+        }
     }
 
     #[test]
@@ -537,11 +322,7 @@ mod tests {
             ("llllllg", "", false, false),
         ] {
             for (has_turn, leaves) in [(false, together), (true, in_turn)] {
-                let slow = Evidence {
-                    has_turn,
-                    ..apiserver(endpoint)
-                };
-                let found = reason(&slow, &apiserver(other));
+                let found = reason_in(turn(has_turn), &apiserver(endpoint), &apiserver(other));
                 assert_eq!(found.is_some(), leaves, "{endpoint} beside {other}");
             }
         }
@@ -550,7 +331,7 @@ mod tests {
     #[test]
     fn a_failing_readyz_of_an_overloaded_apiserver_waits_for_the_turn() {
         let period = Some(Moment::START..=Moment::START + Duration::from_secs(10));
-        let other = Evidence {
+        let other = Assessment {
             with_etcd: period.clone(),
             ..apiserver("")
         };
@@ -561,45 +342,52 @@ mod tests {
             ("ddddddlllllg", true, true),
         ] {
             for has_no_answer in [false, true] {
-                let endpoint = Evidence {
-                    has_turn,
-                    has_no_answer,
+                let endpoint = Assessment {
+                    readiness: has_no_answer.then_some(ApiserverState::NoAnswer),
+                    is_reported: true,
                     without_etcd: period.clone().filter(|_| !has_no_answer),
                     ..apiserver(script)
                 };
-                assert_eq!(reason(&endpoint, &other).is_some(), leaves, "{script}");
+                let found = reason_in(turn(has_turn), &endpoint, &other);
+                assert_eq!(found.is_some(), leaves, "{script}");
             }
         }
     }
 
     #[test]
     fn with_packet_loss_nodes_take_no_turns() {
-        let lossy = Evidence {
+        let lossy = apiserver("llllllgggglllll");
+        let with_loss = |is_turn| Situation {
+            is_turn,
             has_loss: true,
-            ..apiserver("llllllgggglllll")
         };
-        assert_eq!(reason(&lossy, &apiserver("")), Some(Degraded));
-        let in_turn = Evidence {
-            has_turn: true,
-            ..lossy
-        };
-        assert_eq!(reason(&in_turn, &apiserver("llllllggggg")), None);
+        assert_eq!(
+            reason_in(with_loss(false), &lossy, &apiserver("")),
+            Some(Degraded)
+        );
+        assert_eq!(
+            reason_in(with_loss(true), &lossy, &apiserver("llllllggggg")),
+            None
+        );
     }
 
     #[test]
     fn a_load_balancer_is_not_blamed_for_an_apiserver_behind_it() {
-        for (script, backend, expected) in [
-            ("lllll", "", None),
-            ("uuuuu", "", Some(Dead)),
-            ("uuuuu", "uuuuu", None),
-            ("xxxxx", "uuuuu", Some(Dead)),
+        for (script, may_ping_silent_backend, expected) in [
+            ("lllll", false, None),
+            ("uuuuu", false, Some(Dead)),
+            ("uuuuu", true, None),
         ] {
-            let load_balancer = Evidence {
-                is_load_balancer: true,
+            let entry = Entry {
+                sources: vec![Source::LoadBalancer],
+                ..Entry::default()
+            };
+            let load_balancer = Assessment {
+                entry: entry.into(),
+                may_ping_silent_backend,
                 ..apiserver(script)
             };
-            let found = eviction(&load_balancer, &[&apiserver(""), &apiserver(backend)]);
-            assert_eq!(found.map(|eviction| eviction.reason), expected, "{script}");
+            assert_eq!(reason(&load_balancer, &apiserver("")), expected, "{script}");
         }
     }
 
@@ -617,11 +405,11 @@ mod tests {
             ([10, 20], [19, 20], None),
             ([10, 20], [15, 15], Some(WithoutEtcd)),
         ] {
-            let endpoint = Evidence {
+            let endpoint = Assessment {
                 without_etcd: period(lost),
                 ..apiserver("")
             };
-            let other = Evidence {
+            let other = Assessment {
                 with_etcd: period(had),
                 ..apiserver("")
             };

@@ -12,7 +12,7 @@ use super::baseline::Baseline;
 use super::endpoint::{Endpoint, Source};
 use super::event::{ApiserverState, Configuration, LeftOut, MemberRecord};
 use super::policy::MAX_ENDPOINTS;
-use super::selection::is_load_balancer;
+use super::score::is_load_balancer;
 
 /// The inputs from which the set of endpoints is computed.
 #[derive(Debug, Default)]

@@ -6,10 +6,12 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::allowlist::Allowlist;
-pub use super::detector::{Eviction, History, ResetReason};
 pub use super::endpoint::HealthState;
 use super::endpoint::{Endpoint, EndpointTag, Source};
-use super::selection::{Routing, Score};
+pub use super::eviction::{Eviction, ResetReason};
+pub use super::history::History;
+use super::routing::Routing;
+use super::score::Score;
 use super::time::Moment;
 
 /// An input to the engine. An event that carries a set or a map is a full snapshot, not a delta.

@@ -11,7 +11,7 @@ use super::event::{
     ApiserverState, Certificate, HealthState, LeftOut, ProbeOutcome, RebalanceCause, ResetReason,
 };
 use super::monitor::Monitor;
-use super::selection::{Distance, Locality, Score, UpstreamPath};
+use super::score::{Distance, Locality, Score, UpstreamPath};
 use super::time::Moment;
 
 /// An endpoint as `/status` shows it.
@@ -88,6 +88,7 @@ impl Explanation {
     /// Describes the endpoint that `monitor` tracks. `preferred` is the score of the preferred
     /// endpoints.
     pub(super) fn of(monitor: &Monitor, preferred: Option<Score>, now: Moment) -> Explanation {
+        let assessment = monitor.assess(now);
         let exclusion = if !monitor.is_answering() || monitor.score.is_some() {
             None
         } else if monitor.retired.is_some() {
@@ -101,12 +102,12 @@ impl Explanation {
         };
         // An apiserver that fails `/readyz` soon leaves the Service. Name the cause first.
         let reason = match (exclusion, monitor.reported_state()) {
-            (None, HealthState::Ready) if monitor.pinger.history.is_slow() => {
+            (None, HealthState::Ready) if assessment.pings.is_slow() => {
                 "answers, but many recent pings were late or lost".to_owned()
             }
-            (None, _) => health(monitor),
+            (None, _) => health(monitor, now),
             (Some(exclusion), HealthState::Ready) => exclusion.to_owned(),
-            (Some(exclusion), _) => format!("{}; {exclusion}", health(monitor)),
+            (Some(exclusion), _) => format!("{}; {exclusion}", health(monitor, now)),
         };
         let milliseconds = |time: Duration| time.as_secs_f64() * 1e3;
         Explanation {
@@ -120,8 +121,8 @@ impl Explanation {
             connections: monitor.connections,
             eligible: monitor.score.is_some(),
             preferred: monitor.score.is_some() && monitor.score == preferred,
-            readiness_unknown: monitor.is_readiness_unknown(),
-            lacks_http2: monitor.pinger.lacks_http2(),
+            readiness_unknown: assessment.is_readiness_unknown(),
+            lacks_http2: monitor.lacks_http2(),
             last_resort: monitor.entry.is_last_resort(),
             unsigned: monitor.entry.tier == Tier::Unsigned,
             state_s: now.since(monitor.tracker.since()).as_secs(),
@@ -131,25 +132,25 @@ impl Explanation {
 }
 
 /// The main evidence for the health state of an endpoint.
-pub(super) fn health(monitor: &Monitor) -> String {
-    let history = &monitor.pinger.history;
-    if monitor.is_excused && monitor.reported_state() == HealthState::Suspect {
+pub(super) fn health(monitor: &Monitor, now: Moment) -> String {
+    let (assessment, state) = (monitor.assess(now), monitor.reported_state());
+    if monitor.is_excused() && state == HealthState::Suspect {
         return "gives no answer, but may lead to an apiserver that is silent too".to_owned();
     }
-    if history.is_unreachable() {
+    if assessment.pings.is_unreachable() {
         return "acknowledges neither pings nor dials".to_owned();
     }
-    if history.unanswered() > 0 {
+    if assessment.pings.unanswered() > 0 {
         return "does not answer pings".to_owned();
     }
-    if let Some(failure) = &monitor.failure {
-        return failure.outcome.to_string();
+    if let Some(outcome) = monitor.last_failure() {
+        return outcome.to_string();
     }
-    if monitor.reported_state() == HealthState::Ready && monitor.readiness.is_recovering() {
+    if state == HealthState::Ready && assessment.is_recovering {
         return "passes its health check again, after a recent failure".to_owned();
     }
-    let is_reported = monitor.readiness.is_reported() && !monitor.entry.is_local();
-    match (&monitor.certificate, monitor.readiness.state()) {
+    let is_reported = assessment.is_reported && !monitor.entry.is_local();
+    match (monitor.certificate(), assessment.readiness) {
         (Some(Certificate::Expired), _) => "answers with a certificate outside its validity period",
         (None, _) | (_, None) => "not probed yet",
         (_, Some(ApiserverState::Ready)) => "passes its health check",
@@ -161,7 +162,7 @@ pub(super) fn health(monitor: &Monitor) -> String {
         (_, Some(ApiserverState::NotReady)) if is_reported => {
             return format!("{} (seen by its own node)", monitor.entry.reason);
         }
-        (_, Some(ApiserverState::NotReady)) => &monitor.readyz_failure,
+        (_, Some(ApiserverState::NotReady)) => monitor.readyz_failure(),
         (_, Some(ApiserverState::Down)) if is_reported => "does not answer its own node",
         (_, Some(ApiserverState::Down)) => {
             "accepts connections again, and has not been probed since"

@@ -10,8 +10,9 @@
 //! | module | decides |
 //! |---|---|
 //! | [`endpoint_set`], [`allowlist`], [`baseline`] | which endpoints there are, and which are last resorts |
-//! | [`pinger`], [`detector`] | when the connections of an endpoint are evicted |
-//! | [`monitor`], [`readiness`] | the health state of an endpoint |
+//! | [`monitor`], with [`pinger`], [`ping_history`], [`dials`] and [`readiness`] | the health state of an endpoint |
+//! | [`assessment`] | what the decisions below may know about an endpoint |
+//! | [`detector`] | when the connections of an endpoint are evicted |
 //! | [`probe_schedule`] | when an endpoint is probed |
 //! | [`latency`], [`selection`] | where new connections go |
 //! | [`rebalancing`] | when working connections return to the preferred endpoints |
@@ -23,15 +24,20 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 pub(crate) mod allowlist;
+mod assessment;
 mod baseline;
 mod detector;
+mod dials;
 pub(crate) mod endpoint;
 mod endpoint_set;
 pub(crate) mod event;
+mod eviction;
 pub(crate) mod explain;
+mod history;
 mod jitter;
 mod latency;
 mod monitor;
+mod ping_history;
 mod pinger;
 pub(crate) mod pods;
 pub(crate) mod policy;
@@ -39,7 +45,9 @@ mod probe_schedule;
 mod publishing;
 mod readiness;
 mod rebalancing;
-pub(crate) mod selection;
+mod routing;
+pub(crate) mod score;
+mod selection;
 mod state_tracker;
 #[cfg(test)]
 pub(crate) mod testing;
@@ -50,18 +58,22 @@ pub(crate) mod time;
 pub use endpoint::{Endpoint, EndpointTag, Source};
 pub use event::{Effect, Event};
 pub(crate) use explain::Explanation;
-pub use selection::{Routing, Upstream};
+pub use routing::{Routing, Upstream};
 pub use time::Moment;
 pub(crate) use time::Tick;
 
+use self::assessment::Assessment;
 use self::baseline::Baseline;
-use self::endpoint_set::{EndpointInputs, Entry, Tier};
-use detector::{Evidence, History, Interval, ResetReason};
-use event::{HealthState, LeftOut, Notice, PingEvent, PodOrders, RebalanceCause, ResetOrder};
+use self::endpoint_set::{EndpointInputs, Entry};
+use detector::Situation;
+use event::{HealthState, LeftOut, Notice, PingEvent, PodOrders, ResetOrder};
+use eviction::ResetReason;
+use history::History;
 use monitor::{Context, Monitor};
+use ping_history::Interval;
 use pinger::PingSchedule;
 use publishing::HealthPublisher;
-use rebalancing::{Origin, Rebalancer};
+use rebalancing::Rebalancer;
 use state_tracker::Transition;
 
 /// At startup, the load balancer and unsigned addresses are withheld for up to this long while
@@ -142,10 +154,13 @@ impl Engine {
 
         self.log_health();
         self.update_round_trips_via_peers();
-        self.update_routing();
-        self.evict(has_closed_interval);
-        self.update_pod_orders();
-        self.rebalance();
+        // Each decision sees the earlier ones in these assessments, which are in the monitors' order.
+        let assess = |monitor: &Monitor| monitor.assess(self.now);
+        let mut all: Vec<Assessment> = self.monitors.values().map(assess).collect();
+        self.update_routing(&mut all);
+        self.evict(&mut all, has_closed_interval);
+        self.update_pod_orders(&all);
+        self.rebalance(&all);
         self.learn_addresses();
         if let Some(health) = self.publisher.update(self.now, &self.monitors) {
             self.effects.push(Effect::Publish(health));
@@ -177,7 +192,7 @@ impl Engine {
     /// Whether this node's own apiserver refuses dials.
     pub(crate) fn is_own_port_closed(&self) -> bool {
         let mut all = self.monitors.values();
-        all.any(|monitor| monitor.entry.is_local() && monitor.pinger.is_port_closed())
+        all.any(|monitor| monitor.entry.is_local() && monitor.is_port_closed())
     }
 
     /// The addresses that were rejected as endpoints, each with its source and the reason.
@@ -188,7 +203,7 @@ impl Engine {
     /// Each endpoint's ping history, which the next agent process receives as [`Event::Inherited`].
     pub(crate) fn histories(&self) -> Vec<(Endpoint, History)> {
         let all = self.monitors.values();
-        all.map(|monitor| (monitor.endpoint, monitor.pinger.history))
+        all.map(|monitor| (monitor.endpoint, monitor.history()))
             .collect()
     }
 
@@ -252,24 +267,12 @@ impl Engine {
         let set = self.inputs.endpoint_set();
         for monitor in self.monitors.values_mut() {
             if !set.entries.contains_key(&monitor.endpoint) {
-                monitor.retired.get_or_insert(self.now);
-                monitor.readiness.set_status(self.now, None);
+                monitor.retire(self.now);
             }
         }
         for (endpoint, entry) in set.entries {
             let now = self.now;
-            let monitor = self.monitor(endpoint, &entry);
-            if monitor.entry.server_name != entry.server_name {
-                monitor.reverify();
-            }
-            if !entry.is_local() {
-                monitor.readiness.set_status(now, entry.status);
-                if !entry.reason.is_empty() {
-                    monitor.readyz_failure.clone_from(&entry.reason);
-                }
-            }
-            monitor.entry = entry;
-            monitor.retired = None;
+            self.monitor(endpoint, &entry).set_entry(now, entry);
         }
         for (&endpoint, &(source, reason)) in &set.left_out {
             if !self.left_out.contains_key(&endpoint) {
@@ -307,7 +310,7 @@ impl Engine {
             ..Entry::default()
         };
         for (endpoint, history) in histories.into_iter().take(2 * policy::MAX_ENDPOINTS) {
-            self.monitor(endpoint, &entry).pinger.inherit(history);
+            self.monitor(endpoint, &entry).inherit(history);
         }
         self.change(|_| {});
     }
@@ -316,7 +319,7 @@ impl Engine {
         if matches!(event, PingEvent::PathWorks) {
             self.monitors
                 .values_mut()
-                .for_each(|monitor| monitor.pinger.handle_end_of_gap());
+                .for_each(Monitor::handle_end_of_gap);
         }
         let Some(monitor) = self.monitors.get_mut(&endpoint) else {
             return;
@@ -338,19 +341,11 @@ impl Engine {
     /// whether the current interval has ended.
     fn advance_interval(&mut self) -> bool {
         let (now, context) = (self.now, self.context());
-        let awaited = self
-            .monitors
-            .values()
-            .map(|monitor| monitor.pinger.awaited_rtt());
+        let awaited = self.monitors.values().map(Monitor::awaited_rtt);
         let path_rtt = awaited.max().flatten().unwrap_or_default();
         let has_ended = if let Some(step) = self.schedule.take_step(now, path_rtt) {
-            for (&endpoint, monitor) in &mut self.monitors {
-                let orders = monitor
-                    .pinger
-                    .step(step, monitor.entry.is_load_balancer())
-                    .into_iter();
-                self.effects
-                    .extend(orders.map(|order| Effect::Ping(endpoint, order)));
+            for monitor in self.monitors.values_mut() {
+                monitor.step(step, &mut self.effects);
             }
             step.closes_interval()
         } else {
@@ -370,7 +365,7 @@ impl Engine {
         let now = self.now;
         let (mut intervals, mut remote) = (Vec::new(), Vec::new());
         for monitor in self.monitors.values_mut() {
-            let interval = monitor.pinger.close_interval();
+            let interval = monitor.close_interval();
             intervals.push(interval);
             if !monitor.entry.is_local() && interval != Some(Interval::Unmeasured) {
                 remote.extend(interval);
@@ -381,8 +376,7 @@ impl Engine {
                 .iter()
                 .all(|interval| *interval == Interval::Unreachable);
         for (monitor, interval) in self.monitors.values_mut().zip(intervals) {
-            let is_offline = is_offline && !monitor.entry.is_local();
-            monitor.pinger.record(interval, is_offline);
+            monitor.record_interval(interval, is_offline);
         }
 
         // Let the clients in the proxy's wait queue retry if an endpoint answers. Also let them
@@ -419,10 +413,7 @@ impl Engine {
             has_ready_apiserver: ready().next().is_some(),
             has_responsive_apiserver: ready()
                 .any(|monitor| !monitor.probes.is_overloaded(self.now)),
-            has_silent_backend: all().any(|monitor| {
-                !monitor.entry.is_load_balancer()
-                    && monitor.pinger.history.may_silence_load_balancer()
-            }),
+            has_silent_backend: all().any(Monitor::may_silence_load_balancer),
         }
     }
 
@@ -433,7 +424,7 @@ impl Engine {
             let Some(transition) = monitor.tracker.update(self.now, to, is_usable) else {
                 continue;
             };
-            let reason = explain::health(monitor);
+            let reason = explain::health(monitor, self.now);
             self.effects.push(Effect::Notice(match transition {
                 Transition::Changed { from } => Notice::HealthChanged {
                     endpoint,
@@ -459,7 +450,8 @@ impl Engine {
             None if all().len() > 0
                 && all().all(|monitor| monitor.state() == HealthState::Down) =>
             {
-                let reasons = all().map(|monitor| (monitor.endpoint, explain::health(monitor)));
+                let reasons =
+                    all().map(|monitor| (monitor.endpoint, explain::health(monitor, self.now)));
                 self.log(Notice::OutageBegan(reasons.collect()));
                 self.outage_began = Some(self.now);
             }
@@ -496,33 +488,14 @@ impl Engine {
     }
 
     /// Ranks the endpoints for new connections, and sends the ranking to the proxy if it changed.
-    fn update_routing(&mut self) {
-        let mut eligible: Vec<_> = self.monitors.values().collect();
-        eligible.retain(|monitor| monitor.retired.is_none());
-        // Use a last resort only if all endpoints of the better tiers fail.
-        let working = eligible.iter().filter(|monitor| {
-            !matches!(monitor.state(), HealthState::NotReady | HealthState::Down)
-        });
-        if let Some(best) = working.map(|monitor| monitor.entry.tier).min() {
-            eligible.retain(|monitor| monitor.entry.tier <= best);
-        }
-        eligible.retain(|monitor| monitor.is_trusted() && !monitor.is_withheld(self.now));
-        if self.settings.discovers
-            && self.now < Moment::START + DISCOVERY_TIME
-            && !self.context().has_ready_apiserver
-        {
-            eligible.retain(|monitor| !monitor.entry.is_load_balancer());
-        }
-        if self.now < Moment::START + DISCOVERY_TIME {
-            eligible.retain(|monitor| monitor.entry.tier != Tier::Unsigned);
-        }
-
-        let candidates: Vec<_> = eligible.into_iter().map(Monitor::candidate).collect();
-        let (routing, scores) = selection::rank(&candidates);
-        for monitor in self.monitors.values_mut() {
+    fn update_routing(&mut self, all: &mut [Assessment]) {
+        let is_starting = self.now < Moment::START + DISCOVERY_TIME;
+        let (routing, scores) = selection::route(all, is_starting, self.settings.discovers);
+        for (monitor, assessment) in self.monitors.values_mut().zip(all) {
             let mut ranked = routing.upstreams.iter().zip(&scores);
             let found = ranked.find(|(upstream, _)| upstream.endpoint == monitor.endpoint);
             monitor.score = found.map(|(_, score)| *score);
+            assessment.score = monitor.score;
         }
         if !routing.differs_from(&self.routing) {
             return;
@@ -544,27 +517,21 @@ impl Engine {
 
     /// Tells the proxy to reset connections to failed endpoints: at once when the failure
     /// detector's decision changes, and then every second while the failure lasts.
-    fn evict(&mut self, has_closed_interval: bool) {
-        let (now, has_loss) = (self.now, self.schedule.measures_loss());
-        let is_turn = detector::is_turn(now, self.settings.seed);
-        let evidence: Vec<_> = self
-            .monitors
-            .values()
-            .map(|monitor| monitor.evidence(now, has_loss, is_turn))
-            .collect();
+    fn evict(&mut self, all: &mut [Assessment], has_closed_interval: bool) {
+        let situation = Situation {
+            is_turn: detector::is_turn(self.now, self.settings.seed),
+            has_loss: self.schedule.measures_loss(),
+        };
         for (place, monitor) in self.monitors.values_mut().enumerate() {
-            let others: Vec<_> = evidence[..place]
-                .iter()
-                .chain(&evidence[place + 1..])
-                .collect();
-            let eviction = detector::eviction(&evidence[place], &others);
-            let before = std::mem::replace(&mut monitor.eviction, eviction);
+            let before = all[place].eviction;
+            let eviction = detector::eviction(&all[place], all, situation);
+            if before.is_some() || eviction.is_some() {
+                monitor.set_eviction(self.now, eviction);
+                all[place] = monitor.assess(self.now);
+            }
             let Some(eviction) = eviction else {
                 continue;
             };
-            if eviction.reason == ResetReason::WithoutEtcd {
-                monitor.evicted_without_etcd = Some(now);
-            }
             let (endpoint, evicts) = (monitor.endpoint, self.inputs.configuration.evicts);
             if before.is_none() {
                 self.effects.push(Effect::Notice(Notice::EvictionBegan {
@@ -579,23 +546,23 @@ impl Engine {
                     .push(Effect::Reset(endpoint, ResetOrder::Evict(eviction)));
             }
         }
-        self.probe_reference(&evidence);
-        self.find_reference(&evidence);
+        self.probe_reference(all, situation);
+        self.find_reference(all, situation);
     }
 
     /// Looks for an apiserver to fail over to, if an endpoint has stopped answering pings and no
     /// other is ready. Probes the apiservers that were last seen as not ready, because one may have
     /// recovered. Skips those whose own node gossips their readiness.
-    fn find_reference(&mut self, evidence: &[Evidence]) {
-        let is_silent = |endpoint: &Evidence| endpoint.history.unanswered() > 0;
-        let has_reference = evidence
+    fn find_reference(&mut self, all: &[Assessment], situation: Situation) {
+        let is_silent = |endpoint: &Assessment| endpoint.pings.unanswered() > 0;
+        let has_reference = all
             .iter()
-            .any(|endpoint| endpoint.is_reference && !is_silent(endpoint));
-        if has_reference || !evidence.iter().any(is_silent) {
+            .any(|endpoint| endpoint.is_reference(situation.has_loss) && !is_silent(endpoint));
+        if has_reference || !all.iter().any(is_silent) {
             return;
         }
-        for monitor in self.monitors.values_mut() {
-            if monitor.state() == HealthState::NotReady && !monitor.readiness.is_reported() {
+        for (monitor, endpoint) in self.monitors.values_mut().zip(all) {
+            if endpoint.state == HealthState::NotReady && !endpoint.is_reported {
                 monitor.trigger_probe();
             }
         }
@@ -604,19 +571,17 @@ impl Engine {
     /// When an apiserver loses etcd, probes a ready apiserver to learn whether that one still
     /// reaches etcd, so that failing over would help. No probe is needed if a ready apiserver is
     /// known to have reached etcd since the fault began. Gossip usually tells this node that.
-    fn probe_reference(&mut self, evidence: &[Evidence]) {
-        let faults = evidence
-            .iter()
-            .filter(|endpoint| !endpoint.is_load_balancer);
+    fn probe_reference(&mut self, all: &[Assessment], situation: Situation) {
+        let faults = all.iter().filter(|endpoint| !endpoint.is_load_balancer());
         let Some(since) = faults
             .filter_map(|fault| Some(*fault.without_etcd.as_ref()?.start()))
             .max()
         else {
             return;
         };
-        let references = self.monitors.values_mut().zip(evidence);
+        let references = self.monitors.values_mut().zip(all);
         let last_seen = references
-            .filter(|(_, endpoint)| endpoint.is_reference)
+            .filter(|(_, endpoint)| endpoint.is_reference(situation.has_loss))
             .filter_map(|(monitor, endpoint)| Some((*endpoint.with_etcd.as_ref()?.end(), monitor)))
             .max_by_key(|(at, _)| *at);
         if let Some((at, reference)) = last_seen
@@ -627,11 +592,11 @@ impl Engine {
         }
     }
 
-    fn update_pod_orders(&mut self) {
+    fn update_pod_orders(&mut self, all: &[Assessment]) {
         let configuration = &self.inputs.configuration;
         let mut orders = PodOrders::default();
         if configuration.steers_pods {
-            orders = pods::orders(self.now, &self.monitors, configuration.evicts);
+            orders = pods::orders(all, configuration.evicts);
         }
         if orders != self.pod_orders {
             self.pod_orders = orders.clone();
@@ -639,42 +604,11 @@ impl Engine {
         }
     }
 
-    fn rebalance(&mut self) {
-        let configuration = &self.inputs.configuration;
+    fn rebalance(&mut self, all: &[Assessment]) {
         let preferred: Vec<_> = self.routing.preferred().collect();
-        let targets = || preferred.iter().map(|endpoint| &self.monitors[endpoint]);
-        let has_target = !preferred.is_empty()
-            && targets().all(|monitor| {
-                monitor.state() == HealthState::Ready && self.detour(monitor).is_none()
-            });
-        let is_faultless = has_target
-            && targets().all(|monitor| {
-                !monitor.pinger.history.is_slow() && !monitor.readiness.is_recovering()
-            });
-
-        let mut origins = BTreeMap::new();
-        for monitor in self.monitors.values() {
-            let detour = self.detour(monitor);
-            // Clients leave the load balancer only if the operator has enabled the redirect.
-            if detour == Some(RebalanceCause::LoadBalancer) && !configuration.has_redirect {
-                continue;
-            }
-            // A shutdown also makes an apiserver an unready last resort, but is over sooner.
-            let is_abandoned = monitor.entry.is_last_resort()
-                && monitor.tracker.unready_time(self.now) >= policy::LASTING_FAULT_TIME;
-            let min_age = match (detour, configuration.rebalance_after) {
-                (Some(_), _) if has_target => Duration::ZERO,
-                (None, _) if is_abandoned && configuration.evicts => Duration::ZERO,
-                (None, Some(age)) if configuration.evicts => age,
-                _ => continue,
-            };
-            let origin = Origin {
-                connections: monitor.connections,
-                detour,
-                min_age,
-            };
-            origins.insert(monitor.endpoint, origin);
-        }
+        let is_left_out = |endpoint| self.left_out.contains_key(&endpoint);
+        let (origins, is_faultless) =
+            rebalancing::origins(all, &preferred, is_left_out, &self.inputs.configuration);
         self.rebalancer.update(
             self.now,
             &preferred,
@@ -682,22 +616,6 @@ impl Engine {
             origins,
             &mut self.effects,
         );
-    }
-
-    /// Why all connections must leave this endpoint once an apiserver is ready; [`None`] if they
-    /// need not.
-    fn detour(&self, monitor: &Monitor) -> Option<RebalanceCause> {
-        if self.left_out.contains_key(&monitor.endpoint) {
-            Some(RebalanceCause::Excluded)
-        } else if monitor.entry.is_load_balancer() {
-            Some(RebalanceCause::LoadBalancer)
-        } else if monitor.entry.is_last_resort() && monitor.state() == HealthState::Ready {
-            // A last resort that is not ready may be shutting down, and will then close its
-            // connections itself.
-            Some(RebalanceCause::LastResort)
-        } else {
-            None
-        }
     }
 
     /// Saves the apiserver addresses from gossip that have shown a valid certificate. Forgets a

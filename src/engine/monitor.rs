@@ -1,5 +1,8 @@
-//! Derives one endpoint's health state from *pings* (HTTP/2 PING frames on a long-lived connection)
-//! and *probes* (requests for `/readyz`, each on a new connection).
+//! Checks one endpoint with *pings* (HTTP/2 PING frames on a long-lived connection) and *probes*
+//! (requests for `/readyz`, each on a new connection), and makes its [`Assessment`].
+//!
+//! Three private recorders keep the results: [`Pinger`], [`Dials`] and [`Readiness`]. Together they
+//! give the health state:
 //!
 //! | state | if |
 //! |---|---|
@@ -12,22 +15,27 @@
 //! A health state affects new connections only. The [detector](super::detector) decides about
 //! established connections.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use super::detector::{Eviction, Evidence};
+use super::assessment::{Assessment, RoundTrips};
+use super::dials::Dials;
 use super::endpoint::{Endpoint, EndpointTag};
 use super::endpoint_set::Entry;
 use super::event::{
     ApiserverState, Certificate, Effect, HealthState, PingEvent, PingOrder, ProbeLimits,
     ProbeOutcome, ProbeRequest, ProbeResult,
 };
+use super::eviction::{Eviction, ResetReason};
+use super::history::History;
 use super::jitter::Jitter;
 use super::latency::Latency;
-use super::pinger::{OVERLOAD_INTERVALS, Pinger};
+use super::ping_history::Interval;
+use super::pinger::{OVERLOAD_INTERVALS, Pinger, Step};
 use super::policy::LASTING_FAULT_TIME;
 use super::probe_schedule::{MIN_RECHECK_DELAY, ProbeSchedule};
 use super::readiness::Readiness;
-use super::selection::{Candidate, Distance, Locality, Score, UpstreamPath};
+use super::score::Score;
 use super::state_tracker::StateTracker;
 use super::time::Moment;
 
@@ -38,17 +46,13 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(30);
 /// would announce a change, so these probes only verify that new connections work. It also applies
 /// to a ready load balancer while an apiserver is ready.
 const RARE_PROBE_INTERVAL: Duration = Duration::from_mins(3);
-/// The shortest backoff after a failed connection.
-const MIN_RETRY_DELAY: Duration = Duration::from_millis(500);
-/// Caps the retry backoff for a failed endpoint. The backoff is random and grows with the length of
-/// the outage. That spreads the nodes' retries, so that they do not all reconnect at once when an
-/// apiserver recovers.
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(8);
-/// The longest backoff while no endpoint answers. Clients are waiting for the first that returns.
-const OUTAGE_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// After an eviction for lost etcd, the apiserver gets no new connections for this long, unless it
 /// recovers. It is idle, so it would answer its former clients first if the better one paused.
 const WITHHOLDING_TIME: Duration = Duration::from_secs(5);
+/// A load balancer is assumed to stop using an unreachable apiserver within this many seconds.
+/// Until then, unanswered pings through the load balancer may be blamed on that apiserver instead
+/// of on the load balancer.
+const LOAD_BALANCER_CHECK_INTERVALS: u32 = 60;
 
 /// Facts about all endpoints together, which a `Monitor` needs because it tracks only one.
 #[derive(Clone, Copy)]
@@ -66,44 +70,33 @@ pub(super) struct Monitor {
     pub(super) endpoint: Endpoint,
     /// The endpoint's short ID in gossip.
     pub(super) tag: EndpointTag,
-    pub(super) entry: Entry,
+    pub(super) entry: Arc<Entry>,
     /// When the endpoint ceased to be configured or discovered. It is still monitored while it has
     /// connections.
     pub(super) retired: Option<Moment>,
     /// The established connections of this node's proxy.
     pub(super) connections: u32,
-    pub(super) pinger: Pinger,
-    pub(super) readiness: Readiness,
+    pinger: Pinger,
+    dials: Dials,
+    readiness: Readiness,
     /// How `/readyz` failed when it last did, for messages.
-    pub(super) readyz_failure: String,
+    readyz_failure: String,
     pub(super) latency: Latency,
     /// What the endpoint's certificate has shown about it; [`None`] before the first TLS handshake.
-    pub(super) certificate: Option<Certificate>,
-    pub(super) failure: Option<FailureStreak>,
+    certificate: Option<Certificate>,
     /// Set while the failure detector wants this endpoint's connections reset.
-    pub(super) eviction: Option<Eviction>,
+    eviction: Option<Eviction>,
     /// When the detector last wanted that because the apiserver had lost etcd.
-    pub(super) evicted_without_etcd: Option<Moment>,
+    evicted_without_etcd: Option<Moment>,
     /// The endpoint is a load balancer whose silence may be that of an apiserver behind it.
-    pub(super) is_excused: bool,
+    may_ping_silent_backend: bool,
+    /// That also keeps the endpoint from being reported as down.
+    is_excused: bool,
     pub(super) tracker: StateTracker,
     /// The endpoint's current rank; [`None`] if it is not eligible for new connections.
     pub(super) score: Option<Score>,
     pub(super) probes: ProbeSchedule,
     jitter: Jitter,
-}
-
-/// A run of consecutive failures of this agent's probes of an endpoint, or of its attempts to open
-/// a ping connection.
-#[derive(Debug)]
-pub(super) struct FailureStreak {
-    /// How the last connection failed.
-    pub(super) outcome: ProbeOutcome,
-    /// The number of failures, excluding local errors such as a lack of file descriptors.
-    count: u32,
-    first: Moment,
-    last: Moment,
-    backoff: Duration,
 }
 
 impl Monitor {
@@ -118,17 +111,18 @@ impl Monitor {
         Monitor {
             endpoint,
             tag,
-            entry,
+            entry: Arc::new(entry),
             retired: None,
             connections: 0,
             pinger: Pinger::default(),
+            dials: Dials::default(),
             readiness: Readiness::default(),
             readyz_failure: String::new(),
             latency: Latency::default(),
             certificate: None,
-            failure: None,
             eviction: None,
             evicted_without_etcd: None,
+            may_ping_silent_backend: false,
             is_excused: false,
             tracker: StateTracker::new(now),
             score: None,
@@ -137,18 +131,57 @@ impl Monitor {
         }
     }
 
+    pub(super) fn assess(&self, now: Moment) -> Assessment {
+        let is_recent = |at| now < at + WITHHOLDING_TIME;
+        Assessment {
+            endpoint: self.endpoint,
+            entry: self.entry.clone(),
+            is_retired: self.retired.is_some(),
+            connections: self.connections,
+            state: self.state(),
+            state_while_answering: self.state_while_answering(),
+            unready_time: self.tracker.unready_time(now),
+            is_admissible: self.is_verified() || self.entry.is_configured() && !self.is_rejected(),
+            is_answering: self.is_answering(),
+            pings: self.pinger.history(),
+            unacknowledged: self.pinger.unacknowledged_intervals(),
+            may_ping_silent_backend: self.may_ping_silent_backend,
+            round_trips: RoundTrips {
+                estimate: self.latency.estimate(),
+                own: self.latency.own_estimate(),
+                path: self.pinger.path_rtt(),
+                is_stable: self.latency.is_stable(),
+            },
+            dials: self.dials.counts(),
+            has_failed_connection: self.dials.failures() > 0,
+            has_timed_out: matches!(
+                self.dials.last_failure(),
+                Some(ProbeOutcome::DialTimedOut | ProbeOutcome::HandshakeTimedOut)
+            ),
+            readiness: self.readiness.state(),
+            is_reported: self.readiness.is_reported(),
+            is_recovering: self.readiness.is_recovering(),
+            ready_time: self.readiness.ready_time(now),
+            with_etcd: self.readiness.with_etcd(now),
+            without_etcd: self.readiness.without_etcd(now),
+            score: self.score,
+            eviction: self.eviction,
+            is_withheld: !self.is_ready() && self.evicted_without_etcd.is_some_and(is_recent),
+        }
+    }
+
     pub(super) fn state(&self) -> HealthState {
-        let history = &self.pinger.history;
-        if self.failures() >= 2 || self.is_rejected() || history.unanswered() >= 3 {
+        let (failures, unanswered) = (self.dials.failures(), self.pinger.history().unanswered());
+        if failures >= 2 || self.is_rejected() || unanswered >= 3 {
             HealthState::Down
-        } else if self.failures() > 0 || history.unanswered() > 0 {
+        } else if failures > 0 || unanswered > 0 {
             HealthState::Suspect
         } else {
             self.state_while_answering()
         }
     }
 
-    pub(super) fn state_while_answering(&self) -> HealthState {
+    fn state_while_answering(&self) -> HealthState {
         if !self.is_verified() || self.readiness.state().is_none() {
             HealthState::Unverified
         } else if !self.is_ready() || self.is_expired() {
@@ -170,16 +203,52 @@ impl Monitor {
         }
     }
 
+    /// Pings through a load balancer all reach the same apiserver. So if some apiserver does not answer
+    /// direct pings either, that may be the only fault, as long as the load balancer sends TCP ACKs.
     pub(super) fn update_excuse(&mut self, now: Moment, context: Context) {
-        self.is_excused = self.entry.is_load_balancer()
+        self.may_ping_silent_backend = self.entry.is_load_balancer()
             && context.has_silent_backend
-            && self.pinger.accepts_dials()
+            && !self.pinger.history().is_unreachable();
+        // The state also covers new connections, and an operator must hear of a fault that lasts.
+        self.is_excused = self.may_ping_silent_backend
+            && self.dials.was_last_accepted()
             && !self.is_rejected()
             && self.tracker.unready_time(now) < LASTING_FAULT_TIME;
     }
 
-    pub(super) fn failures(&self) -> u32 {
-        self.failure.as_ref().map_or(0, |failure| failure.count)
+    /// Whether this is a silent apiserver to which a load balancer may still lead.
+    pub(super) fn may_silence_load_balancer(&self) -> bool {
+        let (pings, dials) = (self.pinger.history(), self.dials.counts());
+        !self.entry.is_load_balancer()
+            && (pings.unanswered() > 0 || dials.unanswered() > 0)
+            && pings.unreachable().max(dials.unanswered()) < LOAD_BALANCER_CHECK_INTERVALS
+    }
+
+    /// Whether the ping connection has ended, and the endpoint has refused dials since.
+    pub(super) fn is_port_closed(&self) -> bool {
+        !self.pinger.is_connected() && self.dials.counts().has_refusal()
+    }
+
+    pub(super) fn is_excused(&self) -> bool {
+        self.is_excused
+    }
+
+    pub(super) fn certificate(&self) -> Option<&Certificate> {
+        self.certificate.as_ref()
+    }
+
+    pub(super) fn lacks_http2(&self) -> bool {
+        self.pinger.lacks_http2()
+    }
+
+    /// How the last probe or ping connection has failed, for messages; [`None`] if it has not.
+    pub(super) fn last_failure(&self) -> Option<&ProbeOutcome> {
+        self.dials.last_failure()
+    }
+
+    /// How `/readyz` failed when it last did, for messages.
+    pub(super) fn readyz_failure(&self) -> &str {
+        &self.readyz_failure
     }
 
     pub(super) fn is_verified(&self) -> bool {
@@ -189,7 +258,7 @@ impl Monitor {
         )
     }
 
-    pub(super) fn is_expired(&self) -> bool {
+    fn is_expired(&self) -> bool {
         self.certificate == Some(Certificate::Expired)
     }
 
@@ -203,27 +272,14 @@ impl Monitor {
             .is_some_and(|state| !state.is_failing())
     }
 
-    pub(super) fn is_readiness_unknown(&self) -> bool {
+    fn is_readiness_unknown(&self) -> bool {
         self.readiness.state() == Some(ApiserverState::ReadinessUnknown)
     }
 
     /// Whether this node can connect to the endpoint, and has verified its certificate. The
     /// apiserver need not be ready.
     pub(super) fn is_answering(&self) -> bool {
-        self.is_verified() && self.failures() == 0 && self.state() != HealthState::Down
-    }
-
-    /// Whether the proxy may send client traffic to this endpoint. An address that the operator
-    /// configured is trusted even before its certificate is verified.
-    pub(super) fn is_trusted(&self) -> bool {
-        self.is_verified() || self.entry.is_configured() && !self.is_rejected()
-    }
-
-    /// Whether the apiserver has just been evicted for lost etcd, so that clients had better wait
-    /// for another one.
-    pub(super) fn is_withheld(&self, now: Moment) -> bool {
-        let is_recent = |at| now < at + WITHHOLDING_TIME;
-        !self.is_ready() && self.evicted_without_etcd.is_some_and(is_recent)
+        self.is_verified() && self.dials.failures() == 0 && self.state() != HealthState::Down
     }
 
     /// Whether this endpoint needs attention within the current second: a ping awaits its answer,
@@ -232,76 +288,8 @@ impl Monitor {
     pub(super) fn is_busy(&self, context: Context) -> bool {
         let probes_own_apiserver = self.entry.is_local()
             && (self.probes.is_pending() || self.readiness.is_checking_etcd());
-        let retries_soon = self.failure.is_some() && !context.has_answering_endpoint;
+        let retries_soon = self.last_failure().is_some() && !context.has_answering_endpoint;
         self.pinger.awaited_rtt().is_some() || probes_own_apiserver || retries_soon
-    }
-
-    /// The input for the failure detector. `has_loss` means that a ping was retransmitted recently.
-    pub(super) fn evidence(&self, now: Moment, has_loss: bool, is_turn: bool) -> Evidence {
-        let is_load_balancer = self.entry.is_load_balancer();
-        // If this node's network link is faulty, remote apiservers look bad, while pings to the
-        // local one still succeed. So the local apiserver counts as proof that failover would help
-        // only if its `/readyz` succeeds and no ping was retransmitted recently.
-        let is_unproven = self.entry.is_local() && (self.is_readiness_unknown() || has_loss);
-        Evidence {
-            history: self.pinger.history,
-            unacknowledged: self.pinger.unacknowledged_intervals(),
-            is_load_balancer,
-            // A node keeps its turn until its eviction ends.
-            has_turn: is_turn || self.eviction.is_some(),
-            has_loss,
-            is_reference: self.state_while_answering() == HealthState::Ready
-                && !is_unproven
-                && self.score.is_some()
-                && self.failures() == 0
-                && !is_load_balancer,
-            rank: self.score.map(|_| self.class(self.state_while_answering())),
-            ready_time: self.readiness.ready_time(now),
-            has_no_answer: self.readiness.state() == Some(ApiserverState::NoAnswer)
-                && self.readiness.is_reported(),
-            with_etcd: self.readiness.with_etcd(now),
-            without_etcd: self.readiness.without_etcd(now),
-        }
-    }
-
-    /// The endpoint's score in this state, apart from timeouts and its distance.
-    fn class(&self, state: HealthState) -> Score {
-        Score {
-            state,
-            is_readiness_unknown: state == HealthState::Ready && self.is_readiness_unknown(),
-            is_silent: false,
-            path: UpstreamPath::of(&self.entry.sources),
-            is_slow: self.pinger.history.is_slow(),
-            is_recovering: self.readiness.is_recovering(),
-            locality: if self.entry.is_local() {
-                Locality::Local
-            } else {
-                Locality::Remote
-            },
-            distance: Distance::Unmeasured,
-        }
-    }
-
-    pub(super) fn candidate(&self) -> Candidate {
-        let has_timed_out = self.failure.as_ref().is_some_and(|failure| {
-            matches!(
-                failure.outcome,
-                ProbeOutcome::DialTimedOut | ProbeOutcome::HandshakeTimedOut
-            )
-        });
-        Candidate {
-            endpoint: self.endpoint,
-            class: Score {
-                is_silent: has_timed_out || self.pinger.history.unanswered() > 0,
-                ..self.class(self.state())
-            },
-            is_answering: self.is_answering(),
-            sources: self.entry.sources.clone(),
-            rtt: self.latency.estimate(),
-            own_rtt: self.latency.own_estimate(),
-            path_rtt: self.pinger.path_rtt,
-            last_score: self.score.filter(|_| self.latency.is_stable()),
-        }
     }
 
     /// The status that this node gossips about its own apiserver; [`None`] while it is unknown.
@@ -312,11 +300,87 @@ impl Monitor {
         self.readiness.state()
     }
 
+    pub(super) fn history(&self) -> History {
+        History {
+            pings: self.pinger.history(),
+            dials: self.dials.counts(),
+        }
+    }
+
+    pub(super) fn inherit(&mut self, history: History) {
+        self.pinger.inherit(history.pings);
+        self.dials
+            .inherit(history.dials, history.pings.is_unmeasured());
+    }
+
+    /// Takes over what the configuration and discovery now say about the endpoint.
+    pub(super) fn set_entry(&mut self, now: Moment, entry: Entry) {
+        if self.entry.server_name != entry.server_name {
+            self.reverify();
+        }
+        if !entry.is_local() {
+            self.readiness.set_status(now, entry.status);
+            if !entry.reason.is_empty() {
+                self.readyz_failure.clone_from(&entry.reason);
+            }
+        }
+        self.entry = Arc::new(entry);
+        self.retired = None;
+    }
+
+    /// Notes that no source names the endpoint any more.
+    pub(super) fn retire(&mut self, now: Moment) {
+        self.retired.get_or_insert(now);
+        self.readiness.set_status(now, None);
+    }
+
+    /// Notes the failure detector's decision.
+    pub(super) fn set_eviction(&mut self, now: Moment, eviction: Option<Eviction>) {
+        self.eviction = eviction;
+        if eviction.is_some_and(|eviction| eviction.reason == ResetReason::WithoutEtcd) {
+            self.evicted_without_etcd = Some(now);
+        }
+    }
+
+    /// The network's round trip, if a ping is outstanding.
+    pub(super) fn awaited_rtt(&self) -> Option<Duration> {
+        self.pinger.awaited_rtt()
+    }
+
+    /// Orders the pings and test connections that are due at this wake-up of the ping timer.
+    pub(super) fn step(&mut self, step: Step, effects: &mut Vec<Effect>) {
+        let mut orders = self.pinger.step(step, self.entry.is_load_balancer());
+        if self.pinger.needs_stand_in(step) && self.dials.start_test() {
+            orders.push(PingOrder::Dial);
+        }
+        effects.extend(
+            orders
+                .into_iter()
+                .map(|order| Effect::Ping(self.endpoint, order)),
+        );
+    }
+
+    /// Ends the interval of pings, and returns its outcome for [`Monitor::record_interval`].
+    pub(super) fn close_interval(&mut self) -> Option<Interval> {
+        self.pinger.close_interval()
+    }
+
+    /// `is_offline` means that this node has reached no remote endpoint in the interval.
+    pub(super) fn record_interval(&mut self, interval: Option<Interval>, is_offline: bool) {
+        self.pinger
+            .record(interval, is_offline && !self.entry.is_local());
+    }
+
+    /// Called when a test connection to any endpoint has succeeded.
+    pub(super) fn handle_end_of_gap(&mut self) {
+        self.pinger.handle_end_of_gap();
+    }
+
     /// Asks for a probe soon.
     pub(super) fn trigger_probe(&mut self) {
         // Do not queue a probe while a ping is overdue. Otherwise all nodes would send their queued
         // probes together when the apiserver recovers.
-        if self.pinger.history.unanswered() == 0 {
+        if self.pinger.history().unanswered() == 0 {
             self.probes.trigger();
         }
     }
@@ -325,9 +389,7 @@ impl Monitor {
     pub(super) fn reverify(&mut self) {
         self.pinger.expire_connection();
         self.probes.restart();
-        if let Some(failure) = &mut self.failure {
-            failure.backoff = Duration::ZERO;
-        }
+        self.dials.end_backoff();
     }
 
     /// Opens a ping connection and starts a `/readyz` probe, each if it is due.
@@ -341,16 +403,14 @@ impl Monitor {
         if self.pinger.is_waiting_for_process() {
             self.probes.note_overload(now);
         }
-        if let Some(failure) = &self.failure {
-            let mut pause = failure.backoff;
-            if !context.has_answering_endpoint {
-                pause = pause.min(OUTAGE_RETRY_DELAY);
-            }
-            // A failed probe must not delay the renewal of the ping connection until the apiserver
-            // closes it. Only a renewal can show that a firewall refuses dials while pings work.
-            if now < failure.last + pause && !self.pinger.has_expired_between(failure.last, now) {
-                return;
-            }
+        // A failed probe must not delay the renewal of the ping connection until the apiserver
+        // closes it. Only a renewal can show that a firewall refuses dials while pings work.
+        if let Some(since) = self
+            .dials
+            .backs_off_since(now, !context.has_answering_endpoint)
+            && !self.pinger.has_expired_between(since, now)
+        {
+            return;
         }
         // If pings through a load balancer go unanswered, reconnect: the new connection may reach
         // another apiserver. `patience` is how many seconds of silence to tolerate first. It is
@@ -362,11 +422,11 @@ impl Monitor {
             OVERLOAD_INTERVALS
         };
         let has_other_backend =
-            self.entry.is_load_balancer() && self.pinger.history.unanswered() > patience;
+            self.entry.is_load_balancer() && self.pinger.history().unanswered() > patience;
         if self.pinger.wants_connection(now, has_other_backend)
             && (self.entry.is_local() || self.probes.take_ping_token(now))
         {
-            self.pinger.is_connecting = true;
+            self.pinger.start_connecting();
             let order = PingOrder::Connect(self.request(ProbeLimits::OF_PINGS));
             effects.push(Effect::Ping(self.endpoint, order));
         }
@@ -377,17 +437,17 @@ impl Monitor {
 
     fn start_probe(&mut self, now: Moment, context: Context) -> bool {
         // Do not probe while the pings already show that the endpoint fails.
-        if !self.pinger.is_connected() || self.pinger.history.unanswered() > 0 {
+        if !self.pinger.is_connected() || self.pinger.history().unanswered() > 0 {
             return false;
         }
         if self.entry.is_local() {
             return self.probes.start_own_probe(now);
         }
-        if self.pinger.is_connecting {
+        if self.pinger.is_connecting() {
             return false;
         }
         // The backoff after a failure has passed, so retry.
-        if self.failure.is_some() && !self.probes.is_pending() {
+        if self.last_failure().is_some() && !self.probes.is_pending() {
             self.probes.advance_to(now);
         }
         self.probes.start_probe(now, self.probe_interval(context))
@@ -418,6 +478,7 @@ impl Monitor {
             PingEvent::Dialled { rtt } => {
                 self.latency.add_sample(rtt);
                 self.pinger.handle_dialled(rtt);
+                self.dials.record_accepted();
             }
             PingEvent::Connected {
                 certificate,
@@ -432,35 +493,51 @@ impl Monitor {
                 self.pinger
                     .handle_connected(now, has_http2, self.jitter.next());
                 self.certificate = Some(certificate);
-                self.failure = None;
+                self.dials.record_answered_ping();
+                self.dials.record_success();
             }
             PingEvent::ConnectFailed(outcome) => {
-                // A refusal is a response, so clear the count of unanswered pings. Keep the count
-                // if a ping connection is still open, because that connection may really hang.
-                if outcome == ProbeOutcome::Refused && !self.pinger.is_connected() {
-                    self.pinger.history.end_silence();
+                let was_refused = outcome == ProbeOutcome::Refused;
+                // With an outstanding ClientHello, the endpoint has accepted the dial, and then closed.
+                if was_refused && self.pinger.awaited_rtt().is_none() {
+                    self.dials.record_refused();
+                } else if has_no_dial(&outcome) {
+                    self.dials.record_unanswered(self.pinger.can_ping());
                 }
-                self.pinger.handle_connect_failed(&outcome);
+                self.pinger.handle_connect_failed(was_refused);
                 self.record_failure(now, now, outcome);
             }
             PingEvent::Answered {
                 took,
                 was_retransmitted,
             } => {
+                self.dials.record_answered_ping();
                 if self.pinger.handle_answer(took, was_retransmitted) {
                     self.latency.add_sample(took);
                 }
             }
             PingEvent::Acknowledged => self.pinger.handle_ack(),
-            PingEvent::PathWorks => self.pinger.handle_path_works(self.jitter.next()),
-            PingEvent::DialRefused => self.pinger.handle_refusal(self.jitter.next()),
+            PingEvent::PathWorks => {
+                self.pinger.handle_path_works(self.jitter.next());
+                self.dials.record_accepted();
+            }
+            PingEvent::DialRefused => {
+                self.pinger.handle_refusal(self.jitter.next());
+                self.dials.record_refused();
+            }
             PingEvent::Closed => self.pinger.handle_closed(),
         }
     }
 
     pub(super) fn handle_probe_result(&mut self, now: Moment, probe: ProbeResult) {
         self.probes.finish_probe();
-        self.pinger.handle_probe(&probe.outcome);
+        // While the ping connection is open, this may be the only dial for a minute.
+        if has_no_dial(&probe.outcome) {
+            self.dials.record_unanswered(self.pinger.can_ping());
+        } else if matches!(probe.outcome, ProbeOutcome::Status { .. }) && self.pinger.is_connected()
+        {
+            self.dials.record_accepted();
+        }
         let (code, certificate) = match probe.outcome.clone() {
             ProbeOutcome::Status { code, expired } if expired => (code, Certificate::Expired),
             ProbeOutcome::Status { code, .. } => (code, Certificate::Valid),
@@ -485,7 +562,7 @@ impl Monitor {
             _ => return self.record_failure(now, probe.sent, probe.outcome),
         };
         self.certificate = Some(certificate);
-        self.failure = None;
+        self.dials.record_success();
         if state.is_failing() {
             self.readyz_failure = match &probe.failed_check {
                 Some(check) => format!("/readyz fails: {check}"),
@@ -538,17 +615,14 @@ impl Monitor {
             }
             _ => {}
         }
-
-        let first = self.failure.as_ref().map_or(now, |failure| failure.first);
-        let longest = (now.since(first) / 2).clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
-        self.failure = Some(FailureStreak {
-            count: self
-                .failures()
-                .saturating_add(u32::from(!matches!(outcome, LocalError(_)))),
-            outcome,
-            first,
-            last: now,
-            backoff: longest.mul_f64(1.0 - self.jitter.next() / 2.0),
-        });
+        self.dials.record_failure(now, outcome, self.jitter.next());
     }
+}
+
+/// Whether the TCP handshake of a new connection has got no answer.
+fn has_no_dial(outcome: &ProbeOutcome) -> bool {
+    matches!(
+        outcome,
+        ProbeOutcome::DialTimedOut | ProbeOutcome::Unreachable(_)
+    )
 }

@@ -1,5 +1,4 @@
-//! Pings one endpoint, and gives the [detector](super::detector) one outcome per second: an
-//! [`Interval`].
+//! Pings one endpoint, and records one outcome per second: an [`Interval`].
 //!
 //! A ping is an HTTP/2 PING frame on a connection that carries nothing else. It needs no
 //! credentials, writes no audit line, and costs an apiserver about 50 µs. Every node can therefore
@@ -12,8 +11,8 @@
 //!   detects the end of a network outage sooner than TCP's retransmissions, which back off.
 //! - A stopping apiserver ends the ping connection and closes its port, but serves its old watches
 //!   for up to a minute. So while dials fail, a test connection every second stands in for the ping.
-//!   A refusal counts as its answer, because it shows that the machine is still there. Refusals are
-//!   counted too, because those watches may get no events.
+//!   A refusal counts as its answer, because it shows that the machine is still there.
+//!   [`dials`](super::dials) counts the refusals too, because those watches may get no events.
 //! - One ping a second measures packet loss too slowly. After a retransmitted ping was answered, all
 //!   apiservers get four pings in each of the next five intervals.
 //!
@@ -23,8 +22,8 @@
 
 use std::time::Duration;
 
-use super::detector::{History, Interval, Refusals};
-use super::event::{PingOrder, ProbeOutcome};
+use super::event::PingOrder;
+use super::ping_history::{Interval, PingHistory};
 use super::policy::PING_INTERVAL;
 use super::time::{Moment, Tick};
 
@@ -153,37 +152,23 @@ impl PingSchedule {
 
 #[derive(Debug, Default)]
 pub(super) struct Pinger {
-    pub(super) history: History,
+    history: PingHistory,
     connection: Option<Connection>,
     /// A new connection for pings is being opened.
-    pub(super) is_connecting: bool,
+    is_connecting: bool,
     outstanding: Option<Ping>,
-    last_dial: Dial,
     /// The worst answer to a ping in the current interval; `None` if none has been counted yet.
     answers: Option<Interval>,
     /// The network's RTT, which is added to the time allowed for a ping. It is taken from the last
     /// TCP handshake, and any faster ping lowers it. Pings never raise it, because a slow apiserver
     /// would then get ever more time to answer.
-    pub(super) path_rtt: Duration,
+    path_rtt: Duration,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Connection {
     has_http2: bool,
     replace_at: Moment,
-}
-
-/// What has become of the last dial, for a ping connection, a test connection or a probe.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Dial {
-    #[default]
-    Accepted,
-    Refused,
-    /// It has no answer so far, or has found no route.
-    Unanswered,
-    /// It got no answer while a ping connection was open. Only new flows may be dropped, as by a
-    /// full conntrack table, so further dials say nothing about established connections.
-    Dropped,
 }
 
 #[derive(Debug, Default)]
@@ -235,12 +220,27 @@ impl Ping {
 }
 
 impl Pinger {
-    /// Continues the history of the previous agent process, and its test connections.
-    pub(super) fn inherit(&mut self, history: History) {
+    /// Continues the history of the previous agent process.
+    pub(super) fn inherit(&mut self, history: PingHistory) {
         self.history = history;
-        if history.is_unmeasured() {
-            self.last_dial = Dial::Unanswered;
-        }
+    }
+
+    pub(super) fn history(&self) -> PingHistory {
+        self.history
+    }
+
+    pub(super) fn path_rtt(&self) -> Duration {
+        self.path_rtt
+    }
+
+    pub(super) fn is_connecting(&self) -> bool {
+        self.is_connecting
+    }
+
+    /// Whether a connection is open that can carry pings.
+    pub(super) fn can_ping(&self) -> bool {
+        self.connection
+            .is_some_and(|connection| connection.has_http2)
     }
 
     pub(super) fn is_connected(&self) -> bool {
@@ -252,14 +252,13 @@ impl Pinger {
             .is_some_and(|connection| !connection.has_http2)
     }
 
-    /// Whether the endpoint's machine is there, and its port is open.
-    pub(super) fn accepts_dials(&self) -> bool {
-        self.last_dial == Dial::Accepted && !self.history.is_unreachable()
-    }
-
-    /// Whether the ping connection has ended, and the endpoint has refused dials since.
-    pub(super) fn is_port_closed(&self) -> bool {
-        !self.is_connected() && self.history.refused_dials != Refusals::NONE
+    /// Whether a test connection may stand in for the ping at this step, which [`Pinger::step`] has
+    /// handled.
+    pub(super) fn needs_stand_in(&self, step: Step) -> bool {
+        step.number == 0
+            && self.connection.is_none()
+            && self.outstanding.is_none()
+            && !self.history.is_unreachable()
     }
 
     /// Whether a ping is overdue although the endpoint's kernel has acknowledged it.
@@ -302,26 +301,12 @@ impl Pinger {
                 ping.delivery = Delivery::Unacknowledged;
                 orders.push(PingOrder::Dial);
             }
-        } else if self
-            .connection
-            .is_some_and(|connection| connection.has_http2)
-            && (step.number == 0 || is_fast && !step.closes_interval())
-        {
+        } else if self.can_ping() && (step.number == 0 || is_fast && !step.closes_interval()) {
             self.outstanding = Some(Ping::default());
             orders.push(PingOrder::Ping);
         } else if self.history.is_unreachable() && step.number == 0 {
             // The agent has restarted, and has no ping connection yet. The previous process found
             // the endpoint unreachable, so dial it to notice when it recovers.
-            orders.push(PingOrder::Dial);
-        } else if self.connection.is_none() && step.number == 0 {
-            match self.last_dial {
-                Dial::Accepted | Dial::Dropped => return orders,
-                Dial::Refused => self.history.refused_dials.count(),
-                Dial::Unanswered => {
-                    self.history.unanswered_dials = self.history.unanswered_dials.saturating_add(1);
-                }
-            }
-            self.last_dial = Dial::Unanswered;
             orders.push(PingOrder::Dial);
         }
         orders
@@ -386,6 +371,10 @@ impl Pinger {
         }
     }
 
+    pub(super) fn start_connecting(&mut self) {
+        self.is_connecting = true;
+    }
+
     /// Whether the ping connection has become due for renewal in this period.
     pub(super) fn has_expired_between(&self, from: Moment, to: Moment) -> bool {
         self.connection
@@ -404,11 +393,7 @@ impl Pinger {
     /// completion as the answer.
     pub(super) fn handle_dialled(&mut self, rtt: Duration) {
         self.path_rtt = rtt;
-        self.record_answered_dial(Dial::Accepted);
-        if self
-            .connection
-            .is_none_or(|connection| !connection.has_http2)
-        {
+        if !self.can_ping() {
             self.outstanding = Some(Ping::default());
         }
     }
@@ -434,37 +419,15 @@ impl Pinger {
         self.handle_answer(self.path_rtt, false);
     }
 
-    pub(super) fn handle_connect_failed(&mut self, outcome: &ProbeOutcome) {
+    pub(super) fn handle_connect_failed(&mut self, was_refused: bool) {
         self.is_connecting = false;
-        match outcome {
-            // With an outstanding ClientHello, the endpoint has accepted the dial, and then closed.
-            ProbeOutcome::Refused if self.outstanding.is_none() => {
-                self.record_answered_dial(Dial::Refused);
-            }
-            ProbeOutcome::DialTimedOut | ProbeOutcome::Unreachable(_) => {
-                self.record_unanswered_dial();
-            }
-            _ => {}
+        // A refusal is a response, so clear the count of unanswered pings. Keep the count if a ping
+        // connection is still open, because that connection may really hang.
+        if was_refused && !self.is_connected() {
+            self.history.end_silence();
         }
-        if self
-            .connection
-            .is_none_or(|connection| !connection.has_http2)
-        {
+        if !self.can_ping() {
             self.handle_closed();
-        }
-    }
-
-    /// Records what has become of a probe's dial. While the ping connection is open, that may
-    /// be the only dial for a minute.
-    pub(super) fn handle_probe(&mut self, outcome: &ProbeOutcome) {
-        match outcome {
-            ProbeOutcome::DialTimedOut | ProbeOutcome::Unreachable(_) => {
-                self.record_unanswered_dial();
-            }
-            ProbeOutcome::Status { .. } if self.is_connected() => {
-                self.record_answered_dial(Dial::Accepted);
-            }
-            _ => {}
         }
     }
 
@@ -478,9 +441,6 @@ impl Pinger {
     /// Records the answer to a ping, and returns whether it arrived in time.
     pub(super) fn handle_answer(&mut self, took: Duration, was_retransmitted: bool) -> bool {
         self.history.end_silence();
-        if self.last_dial == Dial::Refused {
-            self.history.refused_dials = Refusals::ByFirewall;
-        }
         self.path_rtt = self.path_rtt.min(took);
         let ping = self.outstanding.take().unwrap_or_default();
         if ping.is_overdue() {
@@ -530,21 +490,16 @@ impl Pinger {
     /// some time while the ping waited.
     pub(super) fn handle_refusal(&mut self, random: f64) {
         if self.outstanding.as_ref().is_none_or(|ping| ping.spans_gap) {
-            self.record_reachable(random);
+            self.handle_path_works(random);
         }
-        self.record_answered_dial(Dial::Refused);
     }
 
     /// Handles a successful TCP dial that tested whether the endpoint is reachable.
-    pub(super) fn handle_path_works(&mut self, random: f64) {
-        self.record_reachable(random);
-        self.record_answered_dial(Dial::Accepted);
-    }
-
+    ///
     /// If a ping has had no TCP ACK for `MAX_BACKOFF`, the agent replaces the ping connection. It
     /// does so only with a chance of 30%, decided by `random` (0 to 1), so that the nodes do not all
     /// reconnect at once.
-    fn record_reachable(&mut self, random: f64) {
+    pub(super) fn handle_path_works(&mut self, random: f64) {
         if self.outstanding.is_none() && self.history.is_unreachable() {
             self.history.end_silence();
         }
@@ -554,23 +509,6 @@ impl Pinger {
             ping.delivery = Delivery::Overtaken;
             ping.is_abandoned |= ping.waited >= MAX_BACKOFF && random < 0.3;
             self.history.end_silence();
-        }
-    }
-
-    fn record_answered_dial(&mut self, dial: Dial) {
-        self.last_dial = dial;
-        self.history.unanswered_dials = 0;
-        if dial == Dial::Accepted {
-            self.history.refused_dials = Refusals::NONE;
-        }
-    }
-
-    fn record_unanswered_dial(&mut self) {
-        let has_pings = self.is_connected() && !self.lacks_http2();
-        if has_pings {
-            self.last_dial = Dial::Dropped;
-        } else if self.last_dial == Dial::Accepted {
-            self.last_dial = Dial::Unanswered;
         }
     }
 }

@@ -4,43 +4,25 @@
 //! The root service cannot tell a pod's HTTP/2 connections from `exec` sessions, which cannot
 //! resume. It therefore resets connections only when their apiserver fails, never to rebalance them.
 
-use std::collections::BTreeMap;
-
-use super::endpoint::Endpoint;
+use super::assessment::Assessment;
 use super::event::{HealthState, PodOrders, ResetReason};
-use super::monitor::Monitor;
-use super::time::Moment;
 
 /// Computes which apiservers this node's pods should use and avoid, and which of their connections
 /// to reset. If `evicts` is false, established connections are left alone.
-pub(super) fn orders(
-    now: Moment,
-    monitors: &BTreeMap<Endpoint, Monitor>,
-    evicts: bool,
-) -> PodOrders {
-    let mut apiservers: Vec<_> = monitors.values().collect();
-    apiservers.retain(|monitor| !monitor.entry.service_addresses.is_empty());
+pub(super) fn orders(all: &[Assessment], evicts: bool) -> PodOrders {
+    let mut apiservers = Vec::from_iter(all);
+    apiservers.retain(|apiserver| !apiserver.entry.service_addresses.is_empty());
     // Without a target, pods could return to an apiserver that they have just left for lost etcd.
     // They had better wait for one whose ping is overdue.
-    let has_withheld = apiservers.iter().any(|monitor| monitor.is_withheld(now));
-    let state = |monitor: &Monitor| match monitor.state() {
-        HealthState::Suspect if has_withheld => monitor.state_while_answering(),
+    let has_withheld = apiservers.iter().any(|apiserver| apiserver.is_withheld);
+    let state = |apiserver: &Assessment| match apiserver.state {
+        HealthState::Suspect if has_withheld => apiserver.state_while_answering,
         state => state,
-    };
-    // Prefer apiservers that are known to be ready and are neither slow nor recovering. Unknown readiness may mean
-    // that the apiserver is starting, and answers 403 to clients until it has loaded RBAC.
-    let doubts = |monitor: &Monitor| {
-        (
-            monitor.state(),
-            monitor.is_readiness_unknown(),
-            monitor.pinger.history.is_slow(),
-            monitor.readiness.is_recovering(),
-        )
     };
     let ready = apiservers
         .iter()
-        .filter(|monitor| state(monitor) == HealthState::Ready && !monitor.entry.is_omitted);
-    let fewest_doubts = ready.map(|monitor| doubts(monitor)).min();
+        .filter(|apiserver| state(apiserver) == HealthState::Ready && !apiserver.entry.is_omitted);
+    let fewest_doubts = ready.map(|apiserver| apiserver.doubts()).min();
 
     let (mut orders, mut is_cut_off) = (PodOrders::default(), false);
     for apiserver in apiservers {
@@ -50,7 +32,7 @@ pub(super) fn orders(
             HealthState::Unverified => {}
             HealthState::Ready
                 if apiserver.eviction.is_none()
-                    && fewest_doubts.is_none_or(|fewest| doubts(apiserver) <= fewest) =>
+                    && fewest_doubts.is_none_or(|fewest| apiserver.doubts() <= fewest) =>
             {
                 if !apiserver.entry.is_omitted {
                     orders.targets.extend(addresses);

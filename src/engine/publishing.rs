@@ -73,7 +73,7 @@ fn local_health(monitors: &BTreeMap<Endpoint, Monitor>) -> LocalHealth {
     };
     let local = monitors.values().find(|monitor| monitor.entry.is_local());
     let reason = match local {
-        Some(own) if own.status() == Some(ApiserverState::NotReady) => &own.readyz_failure[..],
+        Some(own) if own.status() == Some(ApiserverState::NotReady) => own.readyz_failure(),
         _ => "",
     };
     LocalHealth {

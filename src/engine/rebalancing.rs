@@ -24,9 +24,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use super::assessment::Assessment;
 use super::endpoint::Endpoint;
-use super::event::{Effect, RebalanceCause, RebalanceOrder, ResetOrder, ResetResult};
+use super::event::{
+    Configuration, Effect, RebalanceCause, RebalanceOrder, ResetOrder, ResetResult,
+};
 use super::jitter::Jitter;
+use super::policy::LASTING_FAULT_TIME;
 use super::time::Moment;
 
 /// How long a better apiserver must be available before connections leave a detour. The delay also
@@ -95,6 +99,66 @@ pub(super) struct Origin {
     pub(super) detour: Option<RebalanceCause>,
     /// Younger connections stay.
     pub(super) min_age: Duration,
+}
+
+/// Why all connections must leave this endpoint once an apiserver is ready; [`None`] if they need not.
+fn detour(endpoint: &Assessment, is_left_out: bool) -> Option<RebalanceCause> {
+    if is_left_out {
+        Some(RebalanceCause::Excluded)
+    } else if endpoint.is_load_balancer() {
+        Some(RebalanceCause::LoadBalancer)
+    } else if endpoint.entry.is_last_resort() && endpoint.is_ready() {
+        // A last resort that is not ready may be shutting down, and will then close its
+        // connections itself.
+        Some(RebalanceCause::LastResort)
+    } else {
+        None
+    }
+}
+
+/// Returns the endpoints whose connections may be rebalanced, and whether all `preferred` upstreams
+/// are faultless.
+pub(super) fn origins(
+    all: &[Assessment],
+    preferred: &[Endpoint],
+    is_left_out: impl Fn(Endpoint) -> bool,
+    configuration: &Configuration,
+) -> (BTreeMap<Endpoint, Origin>, bool) {
+    let detour = |endpoint: &Assessment| detour(endpoint, is_left_out(endpoint.endpoint));
+    let targets = || {
+        all.iter()
+            .filter(|target| preferred.contains(&target.endpoint))
+    };
+    let has_target = !preferred.is_empty()
+        && targets().all(|target| target.is_ready() && detour(target).is_none());
+
+    let mut origins = BTreeMap::new();
+    for endpoint in all {
+        let detour = detour(endpoint);
+        // Clients leave the load balancer only if the operator has enabled the redirect.
+        if detour == Some(RebalanceCause::LoadBalancer) && !configuration.has_redirect {
+            continue;
+        }
+        // A shutdown also makes an apiserver an unready last resort, but is over sooner.
+        let is_abandoned =
+            endpoint.entry.is_last_resort() && endpoint.unready_time >= LASTING_FAULT_TIME;
+        let min_age = match (detour, configuration.rebalance_after) {
+            (Some(_), _) if has_target => Duration::ZERO,
+            (None, _) if is_abandoned && configuration.evicts => Duration::ZERO,
+            (None, Some(age)) if configuration.evicts => age,
+            _ => continue,
+        };
+        let origin = Origin {
+            connections: endpoint.connections,
+            detour,
+            min_age,
+        };
+        origins.insert(endpoint.endpoint, origin);
+    }
+    (
+        origins,
+        has_target && targets().all(Assessment::is_faultless),
+    )
 }
 
 /// A period in which the preferred upstreams have been the same, and faultless, apart from short

@@ -1,4 +1,4 @@
-//! Ranks the endpoints for new connections, and orders the upstreams for one connection.
+//! Ranks the endpoints for new connections.
 //!
 //! Endpoints with the same rank form a group, and each connection picks a member of the group at
 //! random. All endpoints whose round trip is close to the lowest share a rank (the *latency band*).
@@ -7,296 +7,88 @@
 
 use std::time::Duration;
 
-use super::endpoint::{Endpoint, HealthState, Source};
+use super::assessment::Assessment;
+use super::endpoint::{Endpoint, Source};
+use super::endpoint_set::Tier;
 use super::policy;
+use super::routing::{Routing, Upstream};
+use super::score::{Distance, Score};
 
 /// The least width of the latency band. A request takes several milliseconds anyway. A narrower band
 /// would send a whole zone to one apiserver, and follow the noise of a busy node.
 const MIN_BAND_MARGIN: Duration = Duration::from_millis(5);
 
-/// The ranked upstreams. The proxy reads this for each new connection.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct Routing {
-    /// Sorted from best to worst. Equally good upstreams, which have the same `group`, are
-    /// adjacent.
-    pub upstreams: Vec<Upstream>,
-}
-
-/// An endpoint to which the proxy may send clients, with its rank and the timeouts for connecting
-/// to it.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Upstream {
-    pub endpoint: Endpoint,
-    pub state: HealthState,
-    /// Whether this node can reach a verified apiserver at this endpoint, ready or not. Unlike
-    /// `state`, this does not depend on gossip.
-    pub is_answering: bool,
-    /// Whether the upstream answers, and is preferred or ranks lower only because it is farther
-    /// away. So one that is not ready, recovering or slow is unavailable, unless all are.
-    pub is_available: bool,
-    /// Whether it leaves a ping or a probe unanswered now, or its pings are often late.
-    pub has_late_pings: bool,
-    /// The number of the upstream's group, 0 if it is preferred. Upstreams of one group are equally good.
-    pub group: u32,
-    /// The estimated round trip.
-    pub rtt: Option<Duration>,
-    /// If a dial has not connected after this time, the proxy dials the next upstream as well.
-    pub attempt_delay: Duration,
-    /// A dial counts as failed after this time.
-    pub dial_timeout: Duration,
-    /// If the upstream does not answer a ClientHello within this time, the proxy resends the
-    /// ClientHello to another upstream.
-    pub first_byte_timeout: Duration,
-    /// The proxy's permits for the handshakes of bursts, while this upstream is the best.
-    pub handshake_permits: u32,
-    pub sources: Vec<Source>,
-}
-
-impl Routing {
-    /// The order in which one new connection tries the upstreams: group by group, and at random
-    /// within a group.
-    ///
-    /// `random_below(n)` returns a random number in `0..n`. It is called only while a group has
-    /// several upstreams left.
-    pub fn order(&self, mut random_below: impl FnMut(u64) -> u64) -> Vec<&Upstream> {
-        let mut order = Vec::with_capacity(self.upstreams.len());
-        for group in self
-            .upstreams
-            .chunk_by(|upstream, next| upstream.group == next.group)
-        {
-            let mut left: Vec<&Upstream> = group.iter().collect();
-            while left.len() > 1 {
-                let picked = random_below(left.len() as u64);
-                order.push(left.remove(usize::try_from(picked).unwrap_or(0)));
-            }
-            order.append(&mut left);
-        }
-        order
-    }
-
-    /// The top-ranked upstreams, which are all equally good.
-    pub(crate) fn preferred(&self) -> impl Iterator<Item = Endpoint> {
-        let preferred = self
-            .upstreams
-            .iter()
-            .take_while(|upstream| upstream.group == 0);
-        preferred.map(|upstream| upstream.endpoint)
-    }
-
-    /// How many permits the proxy has for the handshakes of bursts.
-    pub(crate) fn handshake_permits(&self) -> u32 {
-        let best = self.upstreams.first();
-        best.map_or(policy::MIN_HANDSHAKE_PERMITS, |best| best.handshake_permits)
-    }
-
-    pub(crate) fn available(&self) -> impl Iterator<Item = Endpoint> {
-        let available = self
-            .upstreams
-            .iter()
-            .filter(|upstream| upstream.is_available);
-        available.map(|upstream| upstream.endpoint)
-    }
-
-    pub(crate) fn has_answering_upstream(&self) -> bool {
-        self.upstreams.iter().any(|upstream| upstream.is_answering)
-    }
-
-    /// Whether any apiserver answers this node directly, without the load balancer.
-    pub(crate) fn has_answering_apiserver(&self) -> bool {
-        let mut answering = self
-            .upstreams
-            .iter()
-            .filter(|upstream| upstream.is_answering);
-        answering.any(|upstream| !upstream.is_load_balancer())
-    }
-
-    /// Whether the endpoint is one of the upstreams, and an apiserver of this cluster answers
-    /// there, ready or not.
-    pub(crate) fn is_answering(&self, endpoint: Endpoint) -> bool {
-        self.upstreams
-            .iter()
-            .any(|upstream| upstream.endpoint == endpoint && upstream.is_answering)
-    }
-
-    /// Whether the endpoint is one of the upstreams, and its pings are late.
-    pub(crate) fn has_late_pings(&self, endpoint: Endpoint) -> bool {
-        self.upstreams
-            .iter()
-            .any(|upstream| upstream.endpoint == endpoint && upstream.has_late_pings)
-    }
-
-    /// The health state of an endpoint; [`None`] if it is not eligible for new connections.
-    pub fn state(&self, endpoint: Endpoint) -> Option<HealthState> {
-        self.upstreams
-            .iter()
-            .find(|upstream| upstream.endpoint == endpoint)
-            .map(|upstream| upstream.state)
-    }
-
-    /// Whether the rankings differ enough to update the proxy. Small RTT changes are ignored.
-    pub(super) fn differs_from(&self, other: &Routing) -> bool {
-        self.upstreams.len() != other.upstreams.len()
-            || self
-                .upstreams
-                .iter()
-                .zip(&other.upstreams)
-                .any(|(new, old)| new.differs_from(old))
-    }
-}
-
-impl Upstream {
-    pub(crate) fn is_load_balancer(&self) -> bool {
-        is_load_balancer(&self.sources)
-    }
-
-    /// Whether a ClientHello would probably be answered at once: this is a ready apiserver whose
-    /// pings are on time. A load balancer's pings show nothing about the apiserver that it will
-    /// choose next.
-    pub(crate) fn is_responsive(&self) -> bool {
-        self.state == HealthState::Ready && !self.has_late_pings && !self.is_load_balancer()
-    }
-
-    /// How long the proxy waits for a dial to this upstream before it also dials a load balancer.
-    /// Only a ready apiserver gets this wait. A direct connection is worth waiting for: behind a
-    /// load balancer, the agent cannot tell which apiserver serves a connection, so failover is
-    /// less reliable.
-    pub(crate) fn head_start(&self) -> Option<Duration> {
-        (self.state == HealthState::Ready && !self.is_load_balancer())
-            .then_some(policy::MAX_ATTEMPT_DELAY)
-    }
-
-    /// How often the proxy may redial this upstream for one client after a refusal or a close. An
-    /// apiserver would fail again, but a load balancer may choose another apiserver.
-    pub(crate) fn max_redials(&self) -> u32 {
-        match UpstreamPath::of(&self.sources) {
-            UpstreamPath::Direct => 0,
-            UpstreamPath::LoadBalancer => policy::MAX_LOAD_BALANCER_REDIALS,
-        }
-    }
-
-    fn differs_from(&self, other: &Upstream) -> bool {
-        let is_apart =
-            |first: Duration, second: Duration| first.max(second) > first.min(second).mul_f64(1.25);
-        (self.endpoint, self.state, self.group) != (other.endpoint, other.state, other.group)
-            || self.is_answering != other.is_answering
-            || self.is_available != other.is_available
-            || self.has_late_pings != other.has_late_pings
-            || self.sources != other.sources
-            || self.handshake_permits != other.handshake_permits
-            || is_apart(self.attempt_delay, other.attempt_delay)
-            || is_apart(self.first_byte_timeout, other.first_byte_timeout)
-            || self.rtt.is_some() != other.rtt.is_some()
-    }
-}
-
-/// The rank of an upstream; the lowest is the best.
-///
-/// **The order of the fields is the policy**: the derived `Ord` compares them from top to bottom.
-///
-/// | field | prefers | reason |
-/// |---|---|---|
-/// | `state` | healthier endpoints | They are more likely to serve the client. |
-/// | `is_readiness_unknown` | a `/readyz` that returns 200, not 401 or 403 | A starting apiserver answers 403, to clients too, until it has loaded RBAC. |
-/// | `is_silent` | endpoints that do not time out | Even a refusal is better: the client loses no time. |
-/// | `path` | direct connections | The load balancer adds a hop, and hides which apiserver answers. |
-/// | `is_slow` | endpoints whose pings are rarely late | Connections to a slow endpoint may soon be reset. |
-/// | `is_recovering` | endpoints whose `/readyz` has not failed recently | One good answer may be part of a flap. |
-/// | `locality` | the apiserver on this machine | No network failure can separate this node from it. |
-/// | `distance` | near endpoints | Requests take less time. Unmeasured endpoints come last. |
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Score {
-    pub(super) state: HealthState,
-    pub(super) is_readiness_unknown: bool,
-    pub(super) is_silent: bool,
-    pub(super) path: UpstreamPath,
-    pub(super) is_slow: bool,
-    pub(super) is_recovering: bool,
-    pub(super) locality: Locality,
-    pub(super) distance: Distance,
-}
-
-impl Score {
-    fn is_only_farther_than(self, preferred: Score) -> bool {
-        let if_as_near = Score {
-            locality: preferred.locality,
-            distance: preferred.distance,
-            ..self
-        };
-        self.distance != Distance::Unmeasured && if_as_near == preferred
-    }
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Locality {
-    Local,
-    Remote,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum UpstreamPath {
-    Direct,
-    LoadBalancer,
-}
-
-pub(crate) fn is_load_balancer(sources: &[Source]) -> bool {
-    UpstreamPath::of(sources) == UpstreamPath::LoadBalancer
-}
-
-impl UpstreamPath {
-    /// An address that is known both as the load balancer and as an apiserver counts as direct.
-    pub(super) fn of(sources: &[Source]) -> UpstreamPath {
-        let is_direct = |source: &Source| {
-            matches!(
-                source,
-                Source::Local
-                    | Source::Static
-                    | Source::Service
-                    | Source::Departed
-                    | Source::Gossip
-            )
-        };
-        let is_load_balancer =
-            sources.contains(&Source::LoadBalancer) && !sources.iter().any(is_direct);
-        if is_load_balancer {
-            UpstreamPath::LoadBalancer
-        } else {
-            UpstreamPath::Direct
-        }
-    }
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Distance {
-    /// The round trip is close enough to the lowest one to rank equally with it.
-    Near,
-    Far(Duration),
-    Unmeasured,
-}
-
 /// An endpoint that is eligible for new connections, as the ranking sees it.
 #[derive(Clone, Debug)]
-pub(super) struct Candidate {
-    pub(super) endpoint: Endpoint,
+struct Candidate {
+    endpoint: Endpoint,
     /// The endpoint's score without regard to its round trip. The ranking compares RTTs only among
     /// endpoints with the same `class`.
-    pub(super) class: Score,
-    pub(super) is_answering: bool,
-    pub(super) sources: Vec<Source>,
-    pub(super) rtt: Option<Duration>,
+    class: Score,
+    is_answering: bool,
+    has_late_pings: bool,
+    sources: Vec<Source>,
+    rtt: Option<Duration>,
     /// The round trip as measured by this node. Timeouts are based on this instead of `rtt`, which
     /// can be too low while it rests on the figures of peers.
-    pub(super) own_rtt: Option<Duration>,
+    own_rtt: Option<Duration>,
     /// The network's part of the round trip. Unlike the others, it does not rise with the
     /// apiserver's load.
-    pub(super) path_rtt: Duration,
+    path_rtt: Duration,
     /// The endpoint's score in the previous ranking; [`None`] if it had none, or while it has too
     /// few samples of its round trip.
-    pub(super) last_score: Option<Score>,
+    last_score: Option<Score>,
 }
 
-/// Ranks the candidates. Returns the routing, and the score of each of its upstreams in the same
-/// order.
-pub(super) fn rank(candidates: &[Candidate]) -> (Routing, Vec<Score>) {
+impl Candidate {
+    fn of(endpoint: &Assessment) -> Candidate {
+        let round_trips = endpoint.round_trips;
+        Candidate {
+            endpoint: endpoint.endpoint,
+            class: endpoint.class(),
+            is_answering: endpoint.is_answering,
+            has_late_pings: endpoint.has_late_pings(),
+            sources: endpoint.entry.sources.clone(),
+            rtt: round_trips.estimate,
+            own_rtt: round_trips.own,
+            path_rtt: round_trips.path,
+            last_score: endpoint.score.filter(|_| round_trips.is_stable),
+        }
+    }
+}
+
+/// Ranks the endpoints that are eligible for new connections. Returns the routing, and the score of
+/// each of its upstreams in the same order.
+///
+/// `is_starting` means that the agent has just started. `discovers` means that it may then still find
+/// apiservers, so that the load balancer must wait for those.
+pub(super) fn route(
+    all: &[Assessment],
+    is_starting: bool,
+    discovers: bool,
+) -> (Routing, Vec<Score>) {
+    // Use a last resort only if all endpoints of the better tiers fail.
+    let working = all
+        .iter()
+        .filter(|endpoint| !endpoint.is_retired && !endpoint.has_failed());
+    let best_tier = working.map(|endpoint| endpoint.entry.tier).min();
+    let mut apiservers = all.iter().filter(|endpoint| !endpoint.is_load_balancer());
+    let awaits_apiserver = is_starting && discovers && !apiservers.any(Assessment::is_ready);
+
+    let eligible = all.iter().filter(|endpoint| {
+        let tier = endpoint.entry.tier;
+        let is_too_early = awaits_apiserver && endpoint.is_load_balancer()
+            || is_starting && tier == Tier::Unsigned;
+        !endpoint.is_retired
+            && endpoint.is_admissible
+            && !endpoint.is_withheld
+            && !is_too_early
+            && best_tier.is_none_or(|best| tier <= best)
+    });
+    rank(&eligible.map(Candidate::of).collect::<Vec<_>>())
+}
+
+fn rank(candidates: &[Candidate]) -> (Routing, Vec<Score>) {
     let mut scored: Vec<(Score, &Candidate)> = candidates
         .iter()
         .map(|candidate| (score(candidate, candidates), candidate))
@@ -378,7 +170,7 @@ fn upstream(candidate: &Candidate, group: u32, is_available: bool) -> Upstream {
         state: candidate.class.state,
         is_answering: candidate.is_answering,
         is_available,
-        has_late_pings: candidate.class.is_silent || candidate.class.is_slow,
+        has_late_pings: candidate.has_late_pings,
         group,
         rtt: candidate.rtt,
         attempt_delay: attempt_delay(candidate.own_rtt),
@@ -399,6 +191,8 @@ fn upstream(candidate: &Candidate, group: u32, is_available: bool) -> Upstream {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::engine::endpoint::HealthState;
+    use crate::engine::score::{Locality, UpstreamPath};
 
     fn candidate(last: u8, rtt_ms: Option<f64>) -> Candidate {
         Candidate {
@@ -414,6 +208,7 @@ mod tests {
                 distance: Distance::Unmeasured,
             },
             is_answering: true,
+            has_late_pings: false,
             sources: vec![Source::Gossip],
             rtt: rtt_ms.map(|ms| Duration::from_secs_f64(ms / 1e3)),
             own_rtt: None,

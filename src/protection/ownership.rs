@@ -7,8 +7,8 @@
 
 use std::collections::BTreeSet;
 
+use crate::engine::Routing;
 use crate::engine::endpoint::{Endpoint, HealthState, Source};
-use crate::engine::selection::Routing;
 
 /// A client that offers this ALPN protocol is forwarded to its original destination. `doctor` and
 /// `enable` use it to test a specific server in spite of the redirect.
@@ -156,7 +156,7 @@ mod tests {
     use super::Addressee::{Destination, Unnamed};
     use super::Owner::{Cluster, Passthrough};
     use super::*;
-    use crate::engine::selection::Upstream;
+    use crate::engine::Upstream;
 
     fn at(host: u8) -> Endpoint {
         SocketAddr::from(([10, 0, 0, host], 6443)).into()

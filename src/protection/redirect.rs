@@ -20,8 +20,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::engine::Routing;
 use crate::engine::endpoint::Endpoint;
-use crate::engine::selection::Routing;
 use crate::engine::time::Moment;
 
 /// How often the agent sends the heartbeat that keeps a redirect's firewall rule active.

@@ -17,7 +17,7 @@ use crate::engine::endpoint::{Endpoint, Source};
 use crate::engine::event::HealthState;
 use crate::engine::explain::Explanation;
 use crate::engine::policy::LASTING_FAULT_TIME;
-use crate::engine::selection::is_load_balancer;
+use crate::engine::score::is_load_balancer;
 
 /// How often the root service tests the redirect by connecting as a client. Each check may cost a
 /// DNS query. After three missed checks, the node no longer counts as protected.

@@ -464,3 +464,15 @@ fn an_evicted_apiserver_gets_clients_as_soon_as_it_has_etcd_again() {
     node.announce(1, ApiserverState::Ready);
     assert!(node.eligible().contains(&1));
 }
+
+#[test]
+fn a_silent_apiserver_excuses_the_load_balancer_only_while_that_sends_acks() {
+    for (fault, is_evicted) in [(Server::Hung, false), (Server::Silent, true)] {
+        let mut node = Harness::new(&[1, 2]);
+        node.set(1, Server::Hung);
+        node.set(LOAD_BALANCER, fault);
+        node.run_for(secs(6));
+        let is_of_load_balancer = |effect: &Effect| matches!(effect, Effect::Reset(endpoint, ResetOrder::Evict(_)) if *endpoint == apiserver(LOAD_BALANCER));
+        assert_eq!(node.count(is_of_load_balancer) > 0, is_evicted, "{fault:?}");
+    }
+}
