@@ -148,9 +148,15 @@ async fn a_stalled_log_reader_only_costs_lines_and_the_log_reports_the_gap() -> 
         &file,
         "max-connections: 200\napiservers: [\"10.0.0.1:6443\"]\n",
     )?;
-    let deadline = Instant::now() + secs(120);
+    // Signals merge while the agent waits for the CPU, so count its reloads, and not the time.
+    let (mut reloads, mut progressed) = (0.0, Instant::now());
     while agent.metric("prismesh_log_lines_dropped_total").await? == 0.0 {
-        ensure!(Instant::now() < deadline, "no line is dropped");
+        let count = agent.metric("prismesh_reload_failures_total").await?;
+        if count > reloads {
+            (reloads, progressed) = (count, Instant::now());
+        }
+        ensure!(reloads < 5_000.0, "no line is dropped");
+        ensure!(progressed.elapsed() < TIMEOUT, "the agent does not reload");
         for _ in 0..100 {
             agent.process.signal(Signal::HUP)?;
             sleep(millis(3)).await;
