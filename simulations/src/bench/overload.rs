@@ -1,8 +1,8 @@
 //! The suite `overload`: kube-apiservers with a CPU quota each, under lists at a fixed rate.
 //!
 //! The balancers run one after the other, because clients of one would overload the apiservers for
-//! all. The cost of a list drifts with the machine, so each run sets its quotas from the CPU that
-//! the apiservers have used just before its fault.
+//! all. The cost of a list drifts with the machine, so each round sets the quotas of all
+//! balancers from the CPU that the apiservers have used just before the first one's fault.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -14,8 +14,9 @@ use lab::cluster::{Cluster, ClusterConfig};
 use lab::fault::{Fault, Target};
 use lab::procfs;
 use lab::quota::Quota;
+use lab::starvation::Starvation;
 use lab::stats::quantile;
-use lab::time::secs;
+use lab::time::{millis, secs};
 use lab::workload::{Events, Size, Workload};
 use tokio::time::Instant;
 
@@ -35,6 +36,8 @@ const WORKLOAD: Size = Size {
 const WARM_UP_SECONDS: u64 = 15;
 const CALIBRATION_SECONDS: u64 = 20;
 const FAULT_SECONDS: u64 = 120;
+/// Within this time, each balancer notices an unreachable apiserver, and each client connects.
+const PLACEMENT_SECONDS: u64 = 6;
 /// A saturated apiserver needs only this part of the measured CPU for the same work, because it no
 /// longer sleeps between requests. Without this factor, the backlog at "130%" grew as at 108%.
 const COST_WHEN_SATURATED: f64 = 0.8;
@@ -44,30 +47,55 @@ struct Trial {
     /// Each apiserver's quota, as a multiple of the CPU that an even share of the workload needs.
     /// [`None`] kills the apiserver.
     quotas: [Option<f64>; 3],
-    /// The lists of one more client, which begins with the fault, as a multiple of an even share.
-    heavy_client: Option<f64>,
+    twist: Option<Twist>,
 }
 
-const TRIALS: [Trial; 4] = [
+/// What happens besides the quotas.
+#[derive(Clone, Copy, PartialEq)]
+enum Twist {
+    /// One more client begins with the fault, and lists twice as much as an even share.
+    HeavyClient,
+    /// The clients have connected while only the first apiserver was reachable.
+    AllOnOne,
+    /// The first apiserver is starved in the second quarter of the fault.
+    Starvation,
+}
+
+const TRIALS: [Trial; 7] = [
     Trial {
         name: "all apiservers at 90%",
         quotas: [Some(1.0 / 0.9); 3],
-        heavy_client: None,
+        twist: None,
     },
     Trial {
         name: "one weak apiserver at 130%, and two at 90%",
         quotas: [Some(1.0 / 1.3), Some(1.0 / 0.9), Some(1.0 / 0.9)],
-        heavy_client: None,
+        twist: None,
     },
     Trial {
         name: "all at 70%, and one client that alone overloads an apiserver",
         quotas: [Some(1.0 / 0.7); 3],
-        heavy_client: Some(2.0),
+        twist: Some(Twist::HeavyClient),
     },
     Trial {
         name: "a crash leaves two apiservers at 100%",
         quotas: [None, Some(1.5), Some(1.5)],
-        heavy_client: None,
+        twist: None,
+    },
+    Trial {
+        name: "all clients load one apiserver to 150%, and two idle",
+        quotas: [Some(2.0); 3],
+        twist: Some(Twist::AllOnOne),
+    },
+    Trial {
+        name: "all at 45%, and the same heavy client",
+        quotas: [Some(1.0 / 0.45); 3],
+        twist: Some(Twist::HeavyClient),
+    },
+    Trial {
+        name: "all at 80%, and one starves suddenly",
+        quotas: [Some(1.0 / 0.8); 3],
+        twist: Some(Twist::Starvation),
     },
 ];
 
@@ -87,6 +115,7 @@ pub(super) async fn run(
         // Rotate the order, so that no balancer always gets the freshly started apiservers.
         let mut order: Vec<_> = balancers.iter().enumerate().collect();
         order.rotate_left(usize::from(results.rounds) % balancers.len());
+        let mut share = None;
         for (position, balancer) in order {
             cluster.start_servers().await?;
             Workload::prepare(&cluster).await?;
@@ -99,6 +128,7 @@ pub(super) async fn run(
                 &deployment,
                 kubernetes,
                 trial,
+                &mut share,
                 results,
             );
             measured.await.context(balancer.name.clone())?;
@@ -110,16 +140,35 @@ pub(super) async fn run(
     Ok(())
 }
 
+/// `share` is the CPU that an even share of the workload needs, if this round has measured it.
 async fn measure(
     options: &Options,
     cluster: &mut Cluster,
     deployment: &Deployment<'_>,
     kubernetes: &Path,
     trial: &Trial,
+    share: &mut Option<f64>,
     results: &mut Results,
 ) -> Result<()> {
     let clients: Vec<_> = deployment.nodes.iter().map(|node| &node.client).collect();
+    let away = match trial.twist {
+        Some(Twist::AllOnOne) => &APISERVERS[1..],
+        _ => &[],
+    };
+    let placement = if away.is_empty() {
+        0
+    } else {
+        PLACEMENT_SECONDS
+    };
+    for target in away {
+        cluster.begin(*target, Fault::Unreachable)?;
+    }
+    deployment.wait(placement).await;
     let mut workload = Workload::start(cluster, kubernetes, "steady", &clients, WORKLOAD).await?;
+    deployment.wait(placement).await;
+    for target in away {
+        cluster.end(*target, Fault::Unreachable)?;
+    }
     deployment
         .wait(options.full_or_smoke(WARM_UP_SECONDS, 1))
         .await;
@@ -129,7 +178,7 @@ async fn measure(
         .await;
     let used = apiserver_cpu(cluster)?.saturating_sub(cpu);
     let cores = used.div_duration_f64(began.elapsed());
-    let share = COST_WHEN_SATURATED * cores / APISERVERS.len() as f64;
+    let share = *share.get_or_insert(COST_WHEN_SATURATED * cores / APISERVERS.len() as f64);
     let before = workload.take_events()?;
     ensure!(
         before.lost_leases == 0,
@@ -145,8 +194,8 @@ async fn measure(
         }
     }
     let mut heavy_client = None;
-    if let Some(load) = trial.heavy_client {
-        let as_many_as = load * WORKLOAD.listers as f64 / APISERVERS.len() as f64;
+    if trial.twist == Some(Twist::HeavyClient) {
+        let as_many_as = 2.0 * WORKLOAD.listers as f64 / APISERVERS.len() as f64;
         let size = Size {
             leaders: 0,
             listers: 1,
@@ -155,9 +204,16 @@ async fn measure(
         let worker = &clients[clients.len() - 1..];
         heavy_client = Some(Workload::start(cluster, kubernetes, "heavy", worker, size).await?);
     }
-    deployment
-        .wait(options.full_or_smoke(FAULT_SECONDS, 2))
-        .await;
+    let quarter = options.full_or_smoke(FAULT_SECONDS / 4, 1);
+    deployment.wait(quarter).await;
+    let mut starvation = None;
+    if trial.twist == Some(Twist::Starvation) {
+        let process = cluster.process(APISERVERS[0])?;
+        starvation = Some(Starvation::start(process, millis(20), millis(400))?);
+    }
+    deployment.wait(quarter).await;
+    drop(starvation);
+    deployment.wait(2 * quarter).await;
     let events = workload.take_events()?;
     results.note_busy(began, cpu)?;
     drop(heavy_client);

@@ -15,24 +15,28 @@ import (
 	"time"
 
 	"golang.org/x/net/http2"
+	"k8s.io/apimachinery/pkg/runtime/schema"
 	coordination "k8s.io/client-go/kubernetes/typed/coordination/v1"
 	"k8s.io/client-go/rest"
 	"k8s.io/client-go/tools/leaderelection"
 	"k8s.io/client-go/tools/leaderelection/resourcelock"
+	"k8s.io/client-go/util/connrotation"
 )
 
 // listTimeout also bounds the number of lists that are under way.
 const listTimeout = 10 * time.Second
 
+var allLeases = schema.GroupVersionResource{Group: "coordination.k8s.io", Version: "v1", Resource: "leases"}
+
 // runWorkload runs leaders, and clients that list ConfigMaps at a fixed rate, until ctx ends. Each has its own HTTP/2 connection,
-// wherever its balancer sends it. The command prints a line of JSON when all leaders lead, and these events on standard error:
+// wherever its balancer sends it. Every second leader also watches all leases on that connection. The command prints a line of JSON when all leaders lead, and these events on standard error:
 //
 //	served NAME IP         another API server than before has answered this client
 //	dial                   a client opens a connection
 //	list ok|failed
 //	renewal IP SECONDS     an attempt to renew a lease has ended; IP has answered that leader last
 //	ping IP SECONDS        an API server has answered an HTTP/2 PING, on a direct connection
-//	lost                   a leader has lost its lease, and tries to acquire it again
+//	lost                   a leader has lost its lease. It connects again, as after a restart, and tries to acquire it
 //	leaderless COUNT       once a second: the number of leaders without a lease
 func runWorkload(ctx context.Context, args []string) error {
 	flags := flag.NewFlagSet("workload", flag.ExitOnError)
@@ -48,15 +52,18 @@ func runWorkload(ctx context.Context, args []string) error {
 	addresses := strings.Split(*balancers, ",")
 	var leading atomic.Int64
 	for index := range *leaders + *listers {
-		client, err := newWorker(fmt.Sprintf("%s-%d", *name, index), addresses[index%len(addresses)], *settings)
-		if err != nil {
-			return err
+		start := func() *worker {
+			return must(newWorker(fmt.Sprintf("%s-%d", *name, index), addresses[index%len(addresses)], *settings))
 		}
 		if index < *leaders {
-			go client.keepLeading(ctx, &leading)
+			go func() {
+				for ctx.Err() == nil {
+					start().lead(ctx, index%2 == 0, &leading)
+				}
+			}()
 			time.Sleep(retryPeriod / time.Duration(*leaders))
 		} else {
-			go client.keepListing(ctx, *interval)
+			go start().keepListing(ctx, *interval)
 		}
 	}
 	if *pinged != "none" {
@@ -86,6 +93,7 @@ func report(words ...any) { fmt.Fprintln(os.Stderr, words...) }
 type worker struct {
 	name   string
 	config *rest.Config
+	dialer *connrotation.Dialer
 	next   http.RoundTripper
 	// The address of the API server that has answered last.
 	server atomic.Value
@@ -94,12 +102,13 @@ type worker struct {
 func newWorker(name, balancer string, settings rest.TLSClientConfig) (*worker, error) {
 	config := configFor(balancer, settings)
 	dial := config.Dial
-	config.Dial = func(ctx context.Context, network, address string) (net.Conn, error) {
+	dialer := connrotation.NewDialer(func(ctx context.Context, network, address string) (net.Conn, error) {
 		report("dial")
 		return dial(ctx, network, address)
-	}
+	})
+	config.Dial = dialer.DialContext
 	next, err := rest.TransportFor(config)
-	return &worker{name: name, config: config, next: next}, err
+	return &worker{name: name, config: config, dialer: dialer, next: next}, err
 }
 
 func (client *worker) RoundTrip(request *http.Request) (*http.Response, error) {
@@ -112,17 +121,23 @@ func (client *worker) RoundTrip(request *http.Request) (*http.Response, error) {
 	return response, err
 }
 
-func (client *worker) keepLeading(ctx context.Context, leading *atomic.Int64) {
+// lead returns when the lease is lost, and closes the client's connections.
+func (client *worker) lead(ctx context.Context, watches bool, leading *atomic.Int64) {
+	defer client.dialer.CloseAll()
 	leases := must(coordination.NewForConfigAndClient(client.config, &http.Client{Transport: client, Timeout: client.config.Timeout}))
-	for ctx.Err() == nil {
-		leaderelection.RunOrDie(ctx, electionFor(timedLock{leaseLock(client.name, leases), client}, leaderelection.LeaderCallbacks{
-			OnStartedLeading: func(context.Context) { leading.Add(1) },
-			OnStoppedLeading: func() {
-				leading.Add(-1)
-				report("lost")
-			},
-		}))
-	}
+	leaderelection.RunOrDie(ctx, electionFor(timedLock{leaseLock(client.name, leases), client}, leaderelection.LeaderCallbacks{
+		OnStartedLeading: func(ctx context.Context) {
+			leading.Add(1)
+			if watches {
+				watcher := leaderClient{config: client.config, http: &http.Client{Transport: client}}
+				watcher.inform(ctx, allLeases, "", make(chan struct{}, 1))
+			}
+		},
+		OnStoppedLeading: func() {
+			leading.Add(-1)
+			report("lost")
+		},
+	}))
 }
 
 // timedLock reports the duration of each renewal.
