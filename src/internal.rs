@@ -23,9 +23,10 @@ pub mod engine {
 
     pub mod event {
         pub use crate::engine::event::{
-            ApiserverState, Certificate, Configured, Effect, Event, Eviction, HealthState, History,
-            LocalHealth, MemberRecord, Notice, Observation, PodOrders, ProbeLimits, ProbeOutcome,
-            ProbeRequest, ProbeResult, ResetOrder, ResetReason, ResetResult, Role,
+            ApiserverState, CPU_SAMPLE_INTERVAL, Certificate, Configured, Cpu, CpuSample, Effect,
+            Event, Eviction, HealthState, History, LocalHealth, MemberRecord, Notice, Observation,
+            PodOrders, ProbeLimits, ProbeOutcome, ProbeRequest, ProbeResult, ResetOrder,
+            ResetReason, ResetResult, Role,
         };
     }
 }

@@ -1,4 +1,4 @@
-# The workers' round trips rise by 0.12 s, and then an apiserver starves. That looks gradual, so the workers leave it in turn.
+# The workers' round trips rise by 0.12 s, and then an apiserver starves. They must leave it as fast as without the longer path.
 cluster:
   nodes: [{control-plane: true, count: 3}, {count: 3}]
   balancer: 0

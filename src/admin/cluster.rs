@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::engine::Endpoint;
 use crate::engine::event::HealthState;
+use crate::engine::explain::Cores;
 
 /// The maximum number of node names that are listed for a group of nodes.
 const MAX_NAMES: usize = 5;
@@ -104,6 +105,9 @@ pub(crate) struct Apiserver {
     pub connections: u64,
     /// This apiserver's percentage of all reported connections.
     pub share: u64,
+    /// [`None`] if the node that serves this view gets no figures of the apiserver's CPU.
+    #[serde(default)]
+    pub cpu: Option<Cores>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

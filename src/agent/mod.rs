@@ -24,7 +24,7 @@ use tracing::{error, info};
 
 use crate::admin::{self, Backend as _};
 use crate::config::{Config, HostPort};
-use crate::engine::event::{LocalHealth, PodOrders, Role};
+use crate::engine::event::{CpuSample, LocalHealth, PodOrders, Role};
 use crate::engine::{Endpoint, Engine, EngineSettings, Event, Routing};
 use crate::gossip::crypto::Keyring;
 use crate::names::Names;
@@ -69,8 +69,6 @@ pub struct Agent {
     shared: Arc<SharedState>,
     /// Empty until the admin port is bound.
     admin_task: OnceLock<AbortOnDropHandle<()>>,
-    /// Sends events to the policy engine.
-    events: mpsc::Sender<Event>,
     pod_orders: watch::Receiver<PodOrders>,
     names: Names,
     _tasks: Vec<AbortOnDropHandle<()>>,
@@ -171,6 +169,7 @@ impl Agent {
             world: world.clone(),
             config: ArcSwap::from(config),
             commands,
+            events: checks_in,
             proxy,
             gossip,
             routing: routing_updates,
@@ -187,7 +186,6 @@ impl Agent {
             resolved_hosts,
             shared,
             admin_task: OnceLock::new(),
-            events: checks_in,
             pod_orders,
             names,
             _tasks: tasks,
@@ -218,6 +216,11 @@ impl Agent {
     /// should use instead.
     pub fn pod_orders(&self) -> watch::Receiver<PodOrders> {
         self.pod_orders.clone()
+    }
+
+    /// Returns the function that takes the samples of the CPU of this node's apiserver.
+    pub fn cpu_sink(&self) -> impl Fn(CpuSample) + use<> {
+        self.shared.cpu_sink()
     }
 
     /// Starts gossip that could not start with the agent, because its keys, its port or this node's
@@ -321,7 +324,7 @@ impl Agent {
         );
         self.shared.proxy.resume(connections, lost);
         // Ignore a failed send: the engine's task ends only when the process is exiting.
-        let _ = self.events.send(Event::Inherited(histories)).await;
+        let _ = self.shared.events.send(Event::Inherited(histories)).await;
     }
 }
 

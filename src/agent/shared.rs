@@ -16,7 +16,8 @@ use super::state::retrying_store::RetryingStore;
 use crate::admin::status::RedirectStatus;
 use crate::admin::{self, Unavailable};
 use crate::config::{Config, Listen};
-use crate::engine::{Moment, Routing};
+use crate::engine::event::CpuSample;
+use crate::engine::{Event, Moment, Routing};
 use crate::gossip::Gossip;
 use crate::names::Unresolved;
 use crate::protection::verdict::Finding;
@@ -118,6 +119,7 @@ pub(crate) struct SharedState {
     pub(crate) world: World,
     pub(crate) config: ArcSwap<Config>,
     pub(crate) commands: mpsc::Sender<Command>,
+    pub(crate) events: mpsc::Sender<Event>,
     pub(crate) proxy: Proxy,
     pub(crate) gossip: Arc<OnceLock<Gossip>>,
     pub(crate) routing: watch::Receiver<Arc<Routing>>,
@@ -134,6 +136,12 @@ pub(crate) struct SharedState {
 }
 
 impl SharedState {
+    pub(crate) fn cpu_sink(&self) -> impl Fn(CpuSample) + use<> {
+        let events = self.events.clone();
+        // The next sample follows in a second, so a full queue may drop this one.
+        move |sample| _ = events.try_send(Event::CpuSampled(sample))
+    }
+
     pub(crate) async fn engine_status(&self) -> Result<EngineStatus, Unavailable> {
         self.ask_in_time(Command::Explain).await
     }

@@ -1,7 +1,7 @@
 //! One assessment of each endpoint, which is all that ranking, eviction, pods and rebalancing read.
 //!
-//! A [`Monitor`](super::monitor::Monitor) makes it from its private records of pings, dials and
-//! readiness. A new fact about endpoints belongs here.
+//! A [`Monitor`](super::monitor::Monitor) makes it from its private records of pings, dials,
+//! readiness and strain. A new fact about endpoints belongs here.
 //!
 //! Each reader asks whether an endpoint is a good place for clients. All start from the health state,
 //! and differ on purpose:
@@ -25,6 +25,7 @@ use super::eviction::Eviction;
 use super::history::DialCounts;
 use super::ping_history::PingHistory;
 use super::score::{Distance, Locality, Score, UpstreamPath};
+use super::strain::Strain;
 use super::time::Moment;
 
 #[derive(Clone, Debug)]
@@ -73,12 +74,27 @@ pub(super) struct Assessment {
     /// The period in which the apiserver is known to have failed that check.
     pub(super) without_etcd: Option<RangeInclusive<Moment>>,
 
+    pub(super) strain: Strain,
+
     // The engine's latest decisions about the endpoint.
+    pub(super) standing: Standing,
     /// Its rank; [`None`] if it is not eligible for new connections.
     pub(super) score: Option<Score>,
     pub(super) eviction: Option<Eviction>,
     /// It has just been evicted for lost etcd, so that clients had better wait for another apiserver.
     pub(super) is_withheld: bool,
+}
+
+/// How an [overload](super::overload) changes an endpoint's rank for new connections.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Standing {
+    #[default]
+    Usual,
+    /// The apiserver is saturated and still answers, and no other has room. So it ranks as if its pings
+    /// were on time, and its handshakes are not replayed.
+    KeepsClients,
+    /// Clients are leaving another apiserver as slow, and must not go to this one. It ranks as slow.
+    Avoided,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -104,7 +120,24 @@ impl Assessment {
 
     /// Whether the endpoint has failed for certain, so that a last resort may replace it.
     pub(super) fn has_failed(&self) -> bool {
-        matches!(self.state, HealthState::NotReady | HealthState::Down)
+        let state = self.ranked_state();
+        matches!(state, HealthState::NotReady | HealthState::Down)
+    }
+
+    /// The state that counts for new connections.
+    pub(super) fn ranked_state(&self) -> HealthState {
+        match self.standing {
+            Standing::KeepsClients => self.state_while_answering,
+            Standing::Usual | Standing::Avoided => self.state,
+        }
+    }
+
+    fn ranks_as_slow(&self) -> bool {
+        match self.standing {
+            Standing::Usual => self.pings.is_slow(),
+            Standing::KeepsClients => false,
+            Standing::Avoided => true,
+        }
     }
 
     /// Whether `/readyz` is answered with 401 or 403. The apiserver may be starting, and then answers
@@ -125,8 +158,8 @@ impl Assessment {
     /// The endpoint's score, apart from its distance.
     pub(super) fn class(&self) -> Score {
         Score {
-            is_silent: self.is_silent(),
-            ..self.class_in(self.state)
+            is_silent: self.is_silent() && self.standing != Standing::KeepsClients,
+            ..self.class_in(self.ranked_state())
         }
     }
 
@@ -142,7 +175,7 @@ impl Assessment {
             is_readiness_unknown: state == HealthState::Ready && self.is_readiness_unknown(),
             is_silent: false,
             path: UpstreamPath::of(&self.entry.sources),
-            is_slow: self.pings.is_slow(),
+            is_slow: self.ranks_as_slow(),
             is_recovering: self.is_recovering,
             locality: if self.entry.is_local() {
                 Locality::Local
@@ -156,9 +189,9 @@ impl Assessment {
     /// What speaks against the apiserver as a target for pods. The lowest value is the best.
     pub(super) fn doubts(&self) -> impl Ord + Copy + use<> {
         (
-            self.state,
+            self.ranked_state(),
             self.is_readiness_unknown(),
-            self.pings.is_slow(),
+            self.ranks_as_slow(),
             self.is_recovering,
         )
     }

@@ -10,8 +10,8 @@
 //! | dead | has left a ping unanswered for 5 s | 4 of the last 5 s | HTTP/2 that are silent too; after 30 s the others |
 //! | dead | has no ping connection, and has left its dials unanswered for 5 s | 4 of the last 5 s | the same |
 //! | without etcd | has failed its etcd check for 4.5 s | 4 of the last 5 s, and had etcd meanwhile | HTTP/2 |
-//! | degraded | was late in 5 of the last 10 s, including the last, suddenly or with packet loss | 29 of the last 30 s | HTTP/2 |
-//! | degraded | was late in 5 of the last 10 s, including the last, without packet loss, and it is this node's turn | 4 of the last 5 s | HTTP/2 |
+//! | degraded | was late in 5 of the last 10 s, including the last, and [the CPU](super::overload) allows it | 4 of the last 5 s | HTTP/2 |
+//! | degraded | was late as often, with packet loss | 29 of the last 30 s | HTTP/2 |
 //! | degraded | has given no answer to `/readyz` for 7.5 s | 29 of the last 30 s, and was ready meanwhile | HTTP/2 |
 //! | cut off | has not acknowledged a ping for 7 s | (none needed) | HTTP/2 that are silent too |
 //! | closed port | has refused its dials for 12 to 70 s | 4 of the last 5 s | HTTP/2 |
@@ -19,10 +19,8 @@
 //! The 4.5 s are the 2 s that the etcd check takes to fail, plus `ETCD_SKEW`. An eviction repeats
 //! every second while the fault lasts. New connections avoid the endpoint even earlier.
 //!
-//! All nodes leave together only an apiserver that has become slow suddenly. A delay that builds up
-//! or returns suggests overload, and all its clients would overload the next apiserver too. So the
-//! nodes then take turns, one in twenty each second, until the apiserver is on time again. That also
-//! applies if its `/readyz` fails, but not if it is dead.
+//! An overload can also cause packet loss, a failing etcd check and a silent `/readyz`. So at first, those
+//! evict from a saturated apiserver only if its clients have [room elsewhere](super::overload).
 //!
 //! A stopping apiserver closes its port, and keeps its watches for up to a minute. If it loses etcd
 //! or hangs meanwhile, no ping or probe can show that. Neither can silence, because each watch
@@ -54,22 +52,16 @@
 use std::time::Duration;
 
 use super::assessment::Assessment;
-use super::event::ApiserverState;
+use super::endpoint::Endpoint;
+use super::event::{ApiserverState, StayReason};
 use super::eviction::{Eviction, ResetReason};
+use super::overload::{self, Pace};
 use super::ping_history::FAULT_INTERVALS;
 use super::policy::PING_INTERVAL;
-use super::time::Moment;
 
-/// All nodes leave a slow apiserver together only for one whose pings have been almost faultless
-/// for this many seconds.
+/// With packet loss, a reference must have been almost faultless for this many seconds. On a lossy link
+/// of this node, some apiserver is on time for a few seconds by chance.
 const FAULTLESS_INTERVALS: u32 = 30;
-/// An apiserver has become slow suddenly if its pings were delayed or late in fewer than this many
-/// of the last `FAULTLESS_INTERVALS`. After 10 s, a starved apiserver's leaders have lost their
-/// leases, so haste would gain nothing.
-const SUDDEN_INTERVALS: u32 = 10;
-/// A node's turn to leave a slow apiserver comes once in this many seconds. It lasts one second,
-/// or until the eviction that it has begun ends.
-const TURN_PERIOD_SECONDS: u64 = 20;
 /// Connections are reset once their endpoint has been unreachable for this many seconds, even if no
 /// other apiserver works. By then, TCP retransmits so rarely that a leader would lose its lease
 /// even if the network recovered, whereas a new connection would work at once.
@@ -88,62 +80,92 @@ const QUIET_TIME: Duration = Duration::from_millis(4_500);
 /// waits this long, so that it does not mistake the delay for a fault.
 pub(super) const ETCD_SKEW: Duration = Duration::from_millis(2_500);
 
-/// What holds for this node as a whole.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Situation {
-    /// It is this node's turn to leave a slow apiserver.
-    pub(super) is_turn: bool,
-    /// A ping to any endpoint was retransmitted recently.
-    pub(super) has_loss: bool,
-}
-
-/// How the nodes leave an apiserver that is faulty, but not dead.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Pace {
-    /// Nothing suggests overload, so all nodes may leave now.
-    Together,
-    /// The apiserver may be overloaded, and this node is one of the few that may leave now.
-    InTurn,
-    /// The apiserver may be overloaded, and it is the turn of other nodes.
-    AwaitingTurn,
-}
-
-impl Pace {
-    fn of(endpoint: &Assessment, situation: Situation) -> Pace {
-        // Packet loss is no overload, and needs a faultless reference: on a lossy link of this
-        // node, some apiserver is on time for a few seconds by chance.
-        if !endpoint.pings.is_slow() || situation.has_loss {
-            Pace::Together
-        } else if situation.is_turn || endpoint.eviction.is_some() {
-            // A node keeps its turn until its eviction ends.
-            Pace::InTurn
-        } else if endpoint.pings.delayed_of_last(FAULTLESS_INTERVALS) < SUDDEN_INTERVALS {
-            Pace::Together
-        } else {
-            Pace::AwaitingTurn
-        }
-    }
-}
-
-/// Whether it is now the turn of the node with this seed to leave a slow apiserver.
-pub(super) fn is_turn(now: Moment, seed: u64) -> bool {
-    now.since(Moment::START).as_secs() % TURN_PERIOD_SECONDS == seed % TURN_PERIOD_SECONDS
+/// What the detector has found about one endpoint.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Decision {
+    pub(super) eviction: Option<Eviction>,
+    /// The figures show that the apiserver is starved.
+    pub(super) is_starved: bool,
+    /// The share of the nodes whose turn comes in this interval.
+    pub(super) turns: Option<f64>,
+    /// The cause of the eviction is a lack of CPU, and so may follow the clients.
+    pub(super) leaves_as_slow: bool,
+    /// The apiservers that must not get the evicted clients.
+    pub(super) avoided: Vec<Endpoint>,
+    /// Why the clients of a slow apiserver are not evicted.
+    pub(super) stay: Option<StayReason>,
 }
 
 /// Decides whether to reset the connections to `endpoint`, by comparing it with the others in `all`.
-pub(super) fn eviction(
+/// `has_loss` means that a ping to any endpoint was retransmitted recently.
+pub(super) fn decide(endpoint: &Assessment, all: &[Assessment], has_loss: bool) -> Decision {
+    let (pings, strain) = (&endpoint.pings, &endpoint.strain);
+    let is_overloaded = overload::explains_symptoms(endpoint);
+    let has_symptom = is_overloaded
+        && (endpoint.without_etcd.is_some()
+            || endpoint.readiness == Some(ApiserverState::NoAnswer));
+    if endpoint.is_load_balancer() || !pings.is_late_now() && !has_symptom {
+        return Decision {
+            eviction: eviction(endpoint, all, has_loss, false),
+            ..Decision::default()
+        };
+    }
+
+    let intervals = match has_loss {
+        true => FAULTLESS_INTERVALS,
+        false => FAULT_INTERVALS,
+    };
+    let references = Vec::from_iter(references(endpoint, all, has_loss, intervals));
+    let exit = overload::find_exit(endpoint, &references);
+    let pace = exit.as_ref().ok().map(|exit| exit.pace);
+    let has_room = pace.is_some_and(|pace| pace == Pace::Together || strain.is_turn);
+    let eviction = eviction(endpoint, all, has_loss, has_room);
+
+    let lacks_cpu = has_symptom || pings.is_slow() && (!strain.has_loss || is_overloaded);
+    let reason = eviction.map(|eviction| eviction.reason);
+    let leaves_as_slow = lacks_cpu
+        && matches!(reason, Some(ResetReason::Degraded | ResetReason::WithoutEtcd) if has_room);
+    let still_answers = pings.unanswered() < FAULT_INTERVALS;
+    let stays = lacks_cpu && still_answers && reason.is_none();
+    Decision {
+        eviction,
+        is_starved: pace == Some(Pace::Together) && overload::is_verdict_due(endpoint),
+        turns: match pace {
+            Some(Pace::InTurn(share)) if lacks_cpu => Some(share),
+            _ => None,
+        },
+        leaves_as_slow,
+        stay: exit.as_ref().err().copied().filter(|_| stays),
+        avoided: match exit {
+            Ok(exit) if leaves_as_slow => exit.avoided,
+            _ => Vec::new(),
+        },
+    }
+}
+
+/// The other apiservers that are ready, and have been on time for so many intervals.
+fn references<'a>(
+    endpoint: &'a Assessment,
+    all: &'a [Assessment],
+    has_loss: bool,
+    intervals: u32,
+) -> impl Iterator<Item = &'a Assessment> {
+    all.iter().filter(move |other| {
+        other.endpoint != endpoint.endpoint
+            && other.is_reference(has_loss)
+            && other.pings.is_good_for(intervals)
+    })
+}
+
+/// `has_room` means that the other apiservers can take this node's clients now.
+fn eviction(
     endpoint: &Assessment,
     all: &[Assessment],
-    situation: Situation,
+    has_loss: bool,
+    has_room: bool,
 ) -> Option<Eviction> {
     let pings = &endpoint.pings;
-    let references = |intervals| {
-        all.iter().filter(move |other| {
-            other.endpoint != endpoint.endpoint
-                && other.is_reference(situation.has_loss)
-                && other.pings.is_good_for(intervals)
-        })
-    };
+    let references = |intervals| references(endpoint, all, has_loss, intervals);
 
     let ignores_pings = pings.unanswered() >= FAULT_INTERVALS
         && pings.late_of_last(FAULT_INTERVALS) == FAULT_INTERVALS
@@ -156,10 +178,8 @@ pub(super) fn eviction(
         endpoint.dials.unanswered() >= SESSION_INTERVALS
     };
 
-    // An overloaded apiserver also fails its etcd check, or leaves `/readyz` unanswered. That must
-    // not make all nodes leave together, so the pace applies to those faults too.
-    let pace = Pace::of(endpoint, situation);
-    let may_leave = !endpoint.is_load_balancer() && pace != Pace::AwaitingTurn;
+    let may_leave =
+        !endpoint.is_load_balancer() && (has_room || !overload::explains_symptoms(endpoint));
 
     // Reset connections for lost etcd only if another apiserver could reach etcd at the same time.
     // If etcd stalls for all apiservers, failing over would not help.
@@ -180,11 +200,9 @@ pub(super) fn eviction(
             .filter(move |other| class.is_none() || other.class_while_answering() < class)
     };
     let is_late = pings.is_late_now() && pings.is_slow();
-    let good_intervals = match pace {
-        Pace::InTurn => FAULT_INTERVALS,
-        Pace::Together | Pace::AwaitingTurn => FAULTLESS_INTERVALS,
-    };
-    let is_slower = is_late && better(good_intervals).next().is_some();
+    let is_slower = is_late
+        && (has_room && better(FAULT_INTERVALS).next().is_some()
+            || endpoint.strain.has_loss && better(FAULTLESS_INTERVALS).next().is_some());
     let is_hung = endpoint.readiness == Some(ApiserverState::NoAnswer)
         && endpoint.is_reported
         && better(FAULTLESS_INTERVALS)
@@ -233,6 +251,7 @@ mod tests {
     use crate::engine::monitor::Monitor;
     use crate::engine::ping_history::{Interval, PingHistory};
     use crate::engine::testing;
+    use crate::engine::time::Moment;
 
     /// A ready apiserver with 40 intervals. `script` has the last ones, and the others are good.
     ///
@@ -262,8 +281,9 @@ mod tests {
     }
 
     /// `other` is eligible for new connections, and `endpoint` is not.
-    fn reason_in(
-        situation: Situation,
+    fn reason_with(
+        has_loss: bool,
+        has_room: bool,
         endpoint: &Assessment,
         other: &Assessment,
     ) -> Option<ResetReason> {
@@ -272,18 +292,11 @@ mod tests {
             score: Some(other.class()),
             ..other.clone()
         };
-        eviction(endpoint, &[other], situation).map(|eviction| eviction.reason)
+        eviction(endpoint, &[other], has_loss, has_room).map(|eviction| eviction.reason)
     }
 
     fn reason(endpoint: &Assessment, other: &Assessment) -> Option<ResetReason> {
-        reason_in(Situation::default(), endpoint, other)
-    }
-
-    fn turn(is_turn: bool) -> Situation {
-        Situation {
-            is_turn,
-            has_loss: false,
-        }
+        reason_with(false, true, endpoint, other)
     }
 
     #[test]
@@ -299,7 +312,8 @@ mod tests {
             ("lglglglgl", "lg", Some(Degraded)),
             ("lglglglglg", "", None),
             ("lglglgl", "", None),
-            ("lllll", "llgggggggggg", None),
+            ("lllll", "llgggggggggg", Some(Degraded)),
+            ("lllll", "llg", None),
             ("xxxxxx", "xxxxxx", None),
             ("xxxxxxx", "xxxxxxx", Some(CutOff)),
             ("uuuuuuuuuu", "uuuuuuuuuu", None),
@@ -310,65 +324,13 @@ mod tests {
     }
 
     #[test]
-    fn nodes_leave_together_only_after_a_sudden_fault() {
-        for (endpoint, other, together, in_turn) in [
-            ("lllll", "", true, true),
-            ("dldlldll", "dddddddddddd", true, true),
-            ("ddddddlllll", "", false, true),
-            ("llllllgggggggggglllll", "", false, true),
-            ("lllll", "llllllggggg", false, true),
-            ("lllll", "llg", false, false),
-            ("dddddddddddd", "", false, false),
-            ("llllllg", "", false, false),
-        ] {
-            for (has_turn, leaves) in [(false, together), (true, in_turn)] {
-                let found = reason_in(turn(has_turn), &apiserver(endpoint), &apiserver(other));
-                assert_eq!(found.is_some(), leaves, "{endpoint} beside {other}");
-            }
+    fn packet_loss_needs_no_room_but_a_faultless_reference() {
+        let mut lossy = apiserver("llllllgggglllll");
+        lossy.strain.has_loss = true;
+        for (other, expected) in [("", Some(Degraded)), ("llllllggggg", None)] {
+            let found = reason_with(true, false, &lossy, &apiserver(other));
+            assert_eq!(found, expected, "beside {other}");
         }
-    }
-
-    #[test]
-    fn a_failing_readyz_of_an_overloaded_apiserver_waits_for_the_turn() {
-        let period = Some(Moment::START..=Moment::START + Duration::from_secs(10));
-        let other = Assessment {
-            with_etcd: period.clone(),
-            ..apiserver("")
-        };
-        for (script, has_turn, leaves) in [
-            ("ddddddddddddd", false, true),
-            ("lllllg", false, true),
-            ("ddddddlllllg", false, false),
-            ("ddddddlllllg", true, true),
-        ] {
-            for has_no_answer in [false, true] {
-                let endpoint = Assessment {
-                    readiness: has_no_answer.then_some(ApiserverState::NoAnswer),
-                    is_reported: true,
-                    without_etcd: period.clone().filter(|_| !has_no_answer),
-                    ..apiserver(script)
-                };
-                let found = reason_in(turn(has_turn), &endpoint, &other);
-                assert_eq!(found.is_some(), leaves, "{script}");
-            }
-        }
-    }
-
-    #[test]
-    fn with_packet_loss_nodes_take_no_turns() {
-        let lossy = apiserver("llllllgggglllll");
-        let with_loss = |is_turn| Situation {
-            is_turn,
-            has_loss: true,
-        };
-        assert_eq!(
-            reason_in(with_loss(false), &lossy, &apiserver("")),
-            Some(Degraded)
-        );
-        assert_eq!(
-            reason_in(with_loss(true), &lossy, &apiserver("llllllggggg")),
-            None
-        );
     }
 
     #[test]

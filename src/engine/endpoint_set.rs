@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::baseline::Baseline;
 use super::endpoint::{Endpoint, Source};
-use super::event::{ApiserverState, Configuration, LeftOut, MemberRecord};
+use super::event::{ApiserverState, Configuration, Cpu, LeftOut, MemberRecord};
 use super::policy::MAX_ENDPOINTS;
 use super::score::is_load_balancer;
 
@@ -63,6 +63,8 @@ pub(super) struct Entry {
     pub(super) status: Option<ApiserverState>,
     /// Why the apiserver is not ready, as its own node gossips it together with `status`.
     pub(super) reason: String,
+    /// The figures that the same node gossips.
+    pub(super) cpu: Option<Cpu>,
 }
 
 impl Entry {
@@ -98,6 +100,7 @@ impl EndpointInputs {
                     && entry.status.is_none()
                 {
                     entry.status = record.status;
+                    entry.cpu = record.cpu;
                     entry.reason.clone_from(&record.reason);
                 }
             }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::allowlist::Allowlist;
+pub use super::cpu::{CPU_SAMPLE_INTERVAL, Cpu, CpuSample};
 pub use super::endpoint::HealthState;
 use super::endpoint::{Endpoint, EndpointTag, Source};
 pub use super::eviction::{Eviction, ResetReason};
@@ -40,6 +41,8 @@ pub enum Event {
 
     Ping(Endpoint, PingEvent),
     ProbeFinished(ProbeResult),
+    /// What this node's own apiserver has used since the previous sample.
+    CpuSampled(CpuSample),
 
     /// The proxy failed to connect a client to this endpoint. Any client can provoke such a
     /// failure, so it only triggers a probe and does not change the endpoint's health.
@@ -66,6 +69,10 @@ pub enum Effect {
     ReleaseClients,
     /// Gossip this view of the apiservers' health to other nodes. It replaces the previous view.
     Publish(LocalHealth),
+    /// Put these figures of this node's own apiserver into its record.
+    PublishCpu(Option<Cpu>),
+    /// Send the record to all nodes now, because they need fresh figures.
+    PushRecord,
     /// Save these apiserver addresses to disk, for the agent's next start.
     SaveEndpoints(BTreeSet<Endpoint>),
     /// Save this [baseline](super::baseline) to disk, for the agent's next start.
@@ -130,6 +137,8 @@ pub struct MemberRecord {
     pub member_endpoints: Vec<Endpoint>,
     /// The node's own round trip to each endpoint that it reaches, except its own apiserver.
     pub round_trips: BTreeMap<EndpointTag, Duration>,
+    /// [`None`] if the node cannot measure its apiserver.
+    pub cpu: Option<Cpu>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -282,10 +291,9 @@ impl ProbeLimits {
         handshake: Duration::from_secs(3),
         answer: Duration::from_secs(5),
     };
-    /// The timeouts for opening a ping connection. The handshake gets 10 s, as in client-go
-    /// (`TLSHandshakeTimeout` in transport/cache.go).
+    /// The timeouts for opening a ping connection.
     pub(super) const OF_PINGS: ProbeLimits = ProbeLimits {
-        handshake: Duration::from_secs(10),
+        handshake: super::policy::CLIENT_HANDSHAKE_TIMEOUT,
         ..ProbeLimits::OF_PROBES
     };
 
@@ -409,6 +417,17 @@ pub enum LeftOut {
     TooMany,
 }
 
+/// Why a node does not evict the clients of a slow apiserver.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StayReason {
+    /// No other apiserver is ready and on time.
+    NoTarget,
+    /// The others that are have all been left as slow.
+    WouldReturn,
+    NoRoom,
+    NoFigures,
+}
+
 /// A change of state that the agent writes to its log, once, when the change happens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Notice {
@@ -456,6 +475,12 @@ pub enum Notice {
         connections: u32,
         /// Nothing is reset, because the configuration has turned evictions off.
         is_dry_run: bool,
+    },
+    /// The clients of a slow apiserver are not evicted. This occurs once for each fault.
+    ClientsStay {
+        endpoint: Endpoint,
+        reason: StayReason,
+        connections: u32,
     },
     ConnectionsReset(ResetResult),
     /// All endpoints are down, for these reasons.

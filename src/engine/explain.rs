@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 use super::endpoint::{Endpoint, Source};
 use super::endpoint_set::Tier;
 use super::event::{
-    ApiserverState, Certificate, HealthState, LeftOut, ProbeOutcome, RebalanceCause, ResetReason,
+    ApiserverState, Certificate, Cpu, HealthState, LeftOut, ProbeOutcome, RebalanceCause,
+    ResetReason, StayReason,
 };
 use super::monitor::Monitor;
 use super::score::{Distance, Locality, Score, UpstreamPath};
@@ -51,6 +52,24 @@ pub struct Explanation {
     pub state_s: u64,
     /// Seconds since the endpoint was last usable for a second; 0 while it is.
     pub unready_s: u64,
+    /// [`None`] if this node gets no figures of the apiserver's CPU.
+    #[serde(default)]
+    pub cpu: Option<Cores>,
+}
+
+/// An apiserver's [`Cpu`], in cores.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Cores {
+    pub used: f64,
+    pub load: f64,
+    pub spare: f64,
+}
+
+impl From<Cpu> for Cores {
+    fn from(cpu: Cpu) -> Cores {
+        let [used, load, spare] = [cpu.used, cpu.load, cpu.spare].map(|part| f64::from(part) / 1e3);
+        Cores { used, load, spare }
+    }
 }
 
 #[cfg(test)]
@@ -74,6 +93,7 @@ impl Explanation {
             unsigned: false,
             state_s: 0,
             unready_s: 0,
+            cpu: Some(Cores::from(Cpu::default())),
         }
     }
 }
@@ -127,6 +147,7 @@ impl Explanation {
             unsigned: monitor.entry.tier == Tier::Unsigned,
             state_s: now.since(monitor.tracker.since()).as_secs(),
             unready_s: monitor.tracker.unready_time(now).as_secs(),
+            cpu: assessment.strain.cpu.map(Cores::from),
         }
     }
 }
@@ -214,6 +235,19 @@ impl Display for ResetReason {
             Self::CutOff => "the endpoint has not acknowledged a ping for 7 s",
             Self::ClosedPort => "the apiserver has refused dials for 12 s, and another answers in time",
             Self::Rebalanced => "the client can reconnect to a preferred apiserver",
+        })
+    }
+}
+
+impl Display for StayReason {
+    fn fmt(&self, f: &mut Formatter) -> fmt::Result {
+        f.write_str(match self {
+            Self::NoTarget => "no other apiserver is ready and on time",
+            Self::WouldReturn => {
+                "they would return to an apiserver that they have just left as slow"
+            }
+            Self::NoRoom => "the other apiservers have too little spare CPU",
+            Self::NoFigures => "this node gets no figures of the other apiservers' CPU",
         })
     }
 }

@@ -13,6 +13,7 @@
 //! | [`monitor`], with [`pinger`], [`ping_history`], [`dials`] and [`readiness`] | the health state of an endpoint |
 //! | [`assessment`] | what the decisions below may know about an endpoint |
 //! | [`detector`] | when the connections of an endpoint are evicted |
+//! | [`overload`], with [`cpu`] and [`strain`] | whether the clients of a slow apiserver have room elsewhere |
 //! | [`probe_schedule`] | when an endpoint is probed |
 //! | [`latency`], [`selection`] | where new connections go |
 //! | [`rebalancing`] | when working connections return to the preferred endpoints |
@@ -26,6 +27,7 @@ use std::time::Duration;
 pub(crate) mod allowlist;
 mod assessment;
 mod baseline;
+mod cpu;
 mod detector;
 mod dials;
 pub(crate) mod endpoint;
@@ -37,6 +39,7 @@ mod history;
 mod jitter;
 mod latency;
 mod monitor;
+mod overload;
 mod ping_history;
 mod pinger;
 pub(crate) mod pods;
@@ -49,6 +52,7 @@ mod routing;
 pub(crate) mod score;
 mod selection;
 mod state_tracker;
+mod strain;
 #[cfg(test)]
 pub(crate) mod testing;
 #[cfg(test)]
@@ -65,7 +69,7 @@ pub(crate) use time::Tick;
 use self::assessment::Assessment;
 use self::baseline::Baseline;
 use self::endpoint_set::{EndpointInputs, Entry};
-use detector::Situation;
+use cpu::CpuMeter;
 use event::{HealthState, LeftOut, Notice, PingEvent, PodOrders, ResetOrder};
 use eviction::ResetReason;
 use history::History;
@@ -113,6 +117,7 @@ pub struct Engine {
     pod_orders: PodOrders,
     rebalancer: Rebalancer,
     publisher: HealthPublisher,
+    meter: CpuMeter,
     /// The effects of the current event. Empty between two calls of [`Engine::handle`].
     effects: Vec<Effect>,
 }
@@ -134,6 +139,7 @@ impl Engine {
             pod_orders: PodOrders::default(),
             rebalancer: Rebalancer::new(settings.seed),
             publisher: HealthPublisher::default(),
+            meter: CpuMeter::default(),
             effects: Vec::new(),
             settings,
         }
@@ -147,8 +153,10 @@ impl Engine {
         self.apply(event);
         let has_closed_interval = self.advance_interval();
         let context = self.context();
+        self.meter.expire(self.now);
         for monitor in self.monitors.values_mut() {
             monitor.update_excuse(self.now, context);
+            monitor.update_strain(self.now, self.meter.cpu());
             monitor.start_checks(self.now, context, &mut self.effects);
         }
 
@@ -158,10 +166,15 @@ impl Engine {
         let assess = |monitor: &Monitor| monitor.assess(self.now);
         let mut all: Vec<Assessment> = self.monitors.values().map(assess).collect();
         self.update_routing(&mut all);
-        self.evict(&mut all, has_closed_interval);
+        if self.evict(&mut all, has_closed_interval) {
+            self.update_routing(&mut all);
+        }
         self.update_pod_orders(&all);
         self.rebalance(&all);
         self.learn_addresses();
+        let is_urgent = || overload::needs_fresh_figures(&all);
+        self.publisher
+            .update_cpu(self.now, self.meter.cpu(), is_urgent, &mut self.effects);
         if let Some(health) = self.publisher.update(self.now, &self.monitors) {
             self.effects.push(Effect::Publish(health));
         }
@@ -228,6 +241,7 @@ impl Engine {
                     monitor.handle_probe_result(now, probe);
                 }
             }
+            Event::CpuSampled(sample) => self.meter.add(now, sample),
             Event::ClientFailed(endpoint) => {
                 if let Some(monitor) = self.monitors.get_mut(&endpoint) {
                     monitor.trigger_probe();
@@ -489,6 +503,10 @@ impl Engine {
 
     /// Ranks the endpoints for new connections, and sends the ranking to the proxy if it changed.
     fn update_routing(&mut self, all: &mut [Assessment]) {
+        for (place, monitor) in self.monitors.values_mut().enumerate() {
+            monitor.standing = overload::standing(&all[place], all);
+            all[place].standing = monitor.standing;
+        }
         let is_starting = self.now < Moment::START + DISCOVERY_TIME;
         let (routing, scores) = selection::route(all, is_starting, self.settings.discovers);
         for (monitor, assessment) in self.monitors.values_mut().zip(all) {
@@ -517,17 +535,27 @@ impl Engine {
 
     /// Tells the proxy to reset connections to failed endpoints: at once when the failure
     /// detector's decision changes, and then every second while the failure lasts.
-    fn evict(&mut self, all: &mut [Assessment], has_closed_interval: bool) {
-        let situation = Situation {
-            is_turn: detector::is_turn(self.now, self.settings.seed),
-            has_loss: self.schedule.measures_loss(),
-        };
+    ///
+    /// Returns whether the evicted clients must avoid an apiserver, which changes the ranking.
+    fn evict(&mut self, all: &mut [Assessment], has_closed_interval: bool) -> bool {
+        let (has_loss, mut avoided) = (self.schedule.measures_loss(), Vec::new());
         for (place, monitor) in self.monitors.values_mut().enumerate() {
             let before = all[place].eviction;
-            let eviction = detector::eviction(&all[place], all, situation);
+            let mut decision = detector::decide(&all[place], all, has_loss);
+            let (eviction, stay) = (decision.eviction, decision.stay);
+            monitor.record_decision(self.now, &decision, has_closed_interval);
             if before.is_some() || eviction.is_some() {
-                monitor.set_eviction(self.now, eviction);
                 all[place] = monitor.assess(self.now);
+            }
+            avoided.append(&mut decision.avoided);
+            if let Some(reason) = stay
+                && monitor.strain.needs_explanation()
+            {
+                self.effects.push(Effect::Notice(Notice::ClientsStay {
+                    endpoint: monitor.endpoint,
+                    reason,
+                    connections: monitor.connections,
+                }));
             }
             let Some(eviction) = eviction else {
                 continue;
@@ -546,18 +574,25 @@ impl Engine {
                     .push(Effect::Reset(endpoint, ResetOrder::Evict(eviction)));
             }
         }
-        self.probe_reference(all, situation);
-        self.find_reference(all, situation);
+        self.probe_reference(all, has_loss);
+        self.find_reference(all, has_loss);
+        for (monitor, assessment) in self.monitors.values_mut().zip(all) {
+            if avoided.contains(&monitor.endpoint) {
+                monitor.strain.avoid(self.now);
+                *assessment = monitor.assess(self.now);
+            }
+        }
+        !avoided.is_empty()
     }
 
     /// Looks for an apiserver to fail over to, if an endpoint has stopped answering pings and no
     /// other is ready. Probes the apiservers that were last seen as not ready, because one may have
     /// recovered. Skips those whose own node gossips their readiness.
-    fn find_reference(&mut self, all: &[Assessment], situation: Situation) {
+    fn find_reference(&mut self, all: &[Assessment], has_loss: bool) {
         let is_silent = |endpoint: &Assessment| endpoint.pings.unanswered() > 0;
         let has_reference = all
             .iter()
-            .any(|endpoint| endpoint.is_reference(situation.has_loss) && !is_silent(endpoint));
+            .any(|endpoint| endpoint.is_reference(has_loss) && !is_silent(endpoint));
         if has_reference || !all.iter().any(is_silent) {
             return;
         }
@@ -571,7 +606,7 @@ impl Engine {
     /// When an apiserver loses etcd, probes a ready apiserver to learn whether that one still
     /// reaches etcd, so that failing over would help. No probe is needed if a ready apiserver is
     /// known to have reached etcd since the fault began. Gossip usually tells this node that.
-    fn probe_reference(&mut self, all: &[Assessment], situation: Situation) {
+    fn probe_reference(&mut self, all: &[Assessment], has_loss: bool) {
         let faults = all.iter().filter(|endpoint| !endpoint.is_load_balancer());
         let Some(since) = faults
             .filter_map(|fault| Some(*fault.without_etcd.as_ref()?.start()))
@@ -581,7 +616,7 @@ impl Engine {
         };
         let references = self.monitors.values_mut().zip(all);
         let last_seen = references
-            .filter(|(_, endpoint)| endpoint.is_reference(situation.has_loss))
+            .filter(|(_, endpoint)| endpoint.is_reference(has_loss))
             .filter_map(|(monitor, endpoint)| Some((*endpoint.with_etcd.as_ref()?.end(), monitor)))
             .max_by_key(|(at, _)| *at);
         if let Some((at, reference)) = last_seen

@@ -1,8 +1,8 @@
 //! Checks one endpoint with *pings* (HTTP/2 PING frames on a long-lived connection) and *probes*
 //! (requests for `/readyz`, each on a new connection), and makes its [`Assessment`].
 //!
-//! Three private recorders keep the results: [`Pinger`], [`Dials`] and [`Readiness`]. Together they
-//! give the health state:
+//! Private recorders keep the results. [`StrainRecord`] serves the rule for overload, and [`Pinger`],
+//! [`Dials`] and [`Readiness`] together give the health state:
 //!
 //! | state | if |
 //! |---|---|
@@ -18,12 +18,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::assessment::{Assessment, RoundTrips};
+use super::assessment::{Assessment, RoundTrips, Standing};
+use super::detector::Decision;
 use super::dials::Dials;
 use super::endpoint::{Endpoint, EndpointTag};
 use super::endpoint_set::Entry;
 use super::event::{
-    ApiserverState, Certificate, Effect, HealthState, PingEvent, PingOrder, ProbeLimits,
+    ApiserverState, Certificate, Cpu, Effect, HealthState, PingEvent, PingOrder, ProbeLimits,
     ProbeOutcome, ProbeRequest, ProbeResult,
 };
 use super::eviction::{Eviction, ResetReason};
@@ -37,6 +38,7 @@ use super::probe_schedule::{MIN_RECHECK_DELAY, ProbeSchedule};
 use super::readiness::Readiness;
 use super::score::Score;
 use super::state_tracker::StateTracker;
+use super::strain::StrainRecord;
 use super::time::Moment;
 
 /// The normal time between two probes of an endpoint's `/readyz`, for example while no gossip
@@ -79,6 +81,8 @@ pub(super) struct Monitor {
     pinger: Pinger,
     dials: Dials,
     readiness: Readiness,
+    pub(super) strain: StrainRecord,
+    pub(super) standing: Standing,
     /// How `/readyz` failed when it last did, for messages.
     readyz_failure: String,
     pub(super) latency: Latency,
@@ -117,6 +121,8 @@ impl Monitor {
             pinger: Pinger::default(),
             dials: Dials::default(),
             readiness: Readiness::default(),
+            strain: StrainRecord::default(),
+            standing: Standing::Usual,
             readyz_failure: String::new(),
             latency: Latency::default(),
             certificate: None,
@@ -164,6 +170,8 @@ impl Monitor {
             ready_time: self.readiness.ready_time(now),
             with_etcd: self.readiness.with_etcd(now),
             without_etcd: self.readiness.without_etcd(now),
+            strain: self.strain.assess(now),
+            standing: self.standing,
             score: self.score,
             eviction: self.eviction,
             is_withheld: !self.is_ready() && self.evicted_without_etcd.is_some_and(is_recent),
@@ -214,6 +222,25 @@ impl Monitor {
             && self.dials.was_last_accepted()
             && !self.is_rejected()
             && self.tracker.unready_time(now) < LASTING_FAULT_TIME;
+    }
+
+    /// `own_cpu` has the figures of this node's own apiserver.
+    pub(super) fn update_strain(&mut self, now: Moment, own_cpu: Option<Cpu>) {
+        use ApiserverState::{Down, NoAnswer, WithoutEtcd};
+        let cpu = match self.retired {
+            Some(_) => None,
+            None if self.entry.is_local() => own_cpu,
+            None => self.entry.cpu,
+        };
+        let (pings, readiness) = (self.pinger.history(), self.readiness.state());
+        let fails_readyz = matches!(readiness, Some(WithoutEtcd | NoAnswer));
+        self.strain.update(now, cpu, pings, fails_readyz);
+        let is_dead = |eviction: Eviction| eviction.reason == ResetReason::Dead;
+        if self.eviction.is_some_and(is_dead) || readiness == Some(Down) {
+            self.strain.set_may_have_clients(false);
+        } else if self.state() == HealthState::Ready && !pings.is_slow() {
+            self.strain.set_may_have_clients(true);
+        }
     }
 
     /// Whether this is a silent apiserver to which a load balancer may still lead.
@@ -335,8 +362,23 @@ impl Monitor {
     }
 
     /// Notes the failure detector's decision.
-    pub(super) fn set_eviction(&mut self, now: Moment, eviction: Option<Eviction>) {
+    pub(super) fn record_decision(
+        &mut self,
+        now: Moment,
+        decision: &Decision,
+        has_closed_interval: bool,
+    ) {
+        let eviction = decision.eviction;
         self.eviction = eviction;
+        if decision.is_starved {
+            self.strain.note_starvation();
+        }
+        if let Some(share) = decision.turns.filter(|_| has_closed_interval) {
+            self.strain.advance_turns(share, self.jitter.next());
+        }
+        if decision.leaves_as_slow {
+            self.strain.note_left_as_slow(now);
+        }
         if eviction.is_some_and(|eviction| eviction.reason == ResetReason::WithoutEtcd) {
             self.evicted_without_etcd = Some(now);
         }
@@ -512,6 +554,9 @@ impl Monitor {
                 was_retransmitted,
             } => {
                 self.dials.record_answered_ping();
+                if was_retransmitted {
+                    self.strain.note_retransmission(now);
+                }
                 if self.pinger.handle_answer(took, was_retransmitted) {
                     self.latency.add_sample(took);
                 }

@@ -15,7 +15,7 @@ pub(super) fn orders(all: &[Assessment], evicts: bool) -> PodOrders {
     // Without a target, pods could return to an apiserver that they have just left for lost etcd.
     // They had better wait for one whose ping is overdue.
     let has_withheld = apiservers.iter().any(|apiserver| apiserver.is_withheld);
-    let state = |apiserver: &Assessment| match apiserver.state {
+    let state = |apiserver: &Assessment| match apiserver.ranked_state() {
         HealthState::Suspect if has_withheld => apiserver.state_while_answering,
         state => state,
     };

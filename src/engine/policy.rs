@@ -44,6 +44,8 @@ pub(crate) const MAX_FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(2);
 /// An upstream always gets this many round trips to send its first byte, even beyond
 /// [`MAX_FIRST_BYTE_TIMEOUT`].
 pub(crate) const MIN_FIRST_BYTE_TIMEOUT_ROUND_TRIPS: u32 = 3;
+/// client-go gives up a handshake after this time (`TLSHandshakeTimeout` in transport/cache.go).
+pub(crate) const CLIENT_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How many permits for the handshakes of bursts a node has if it is near its apiservers.
 pub(crate) const MIN_HANDSHAKE_PERMITS: u32 = 8;
 /// The handshakes of a distant node spend most of their time in the network, where they cost

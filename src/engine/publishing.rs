@@ -4,18 +4,23 @@
 //! passed on at most once per [`MIN_STATUS_INTERVAL`]. A change in an endpoint's health is passed
 //! on at once, because gossip has its own rate limit. Connection counts and round trips change all
 //! the time, so they wait until [`NUMBERS_INTERVAL`] after the last publication.
+//!
+//! The figures of the apiserver's CPU travel with the ordinary answers. Only while an apiserver is slow
+//! are they pushed to all nodes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::endpoint::Endpoint;
-use super::event::{ApiserverState, HealthState, LocalHealth, Observation};
+use super::event::{ApiserverState, Cpu, Effect, HealthState, LocalHealth, Observation};
 use super::monitor::Monitor;
 use super::policy::{MAX_OBSERVATIONS, MAX_REASON_BYTES};
 use super::time::Moment;
 
 const MIN_STATUS_INTERVAL: Duration = Duration::from_secs(1);
 const NUMBERS_INTERVAL: Duration = Duration::from_secs(10);
+/// The least time between two pushes of figures. They come once a second, so every second one is pushed.
+const MIN_PUSH_INTERVAL: Duration = Duration::from_millis(1_500);
 /// A measured round-trip time is gossiped again only if it differs from the last gossiped value by
 /// more than this factor.
 const CHANGE_FACTOR: f64 = 1.5;
@@ -27,9 +32,30 @@ pub(super) struct HealthPublisher {
     status_due: Moment,
     /// The earliest time to gossip a change that affects only round trips and connection counts.
     numbers_due: Moment,
+    cpu: Option<Cpu>,
+    push_due: Moment,
 }
 
 impl HealthPublisher {
+    /// Passes new figures of this node's apiserver on.
+    pub(super) fn update_cpu(
+        &mut self,
+        now: Moment,
+        cpu: Option<Cpu>,
+        is_urgent: impl FnOnce() -> bool,
+        effects: &mut Vec<Effect>,
+    ) {
+        if cpu == self.cpu {
+            return;
+        }
+        self.cpu = cpu;
+        effects.push(Effect::PublishCpu(cpu));
+        if now >= self.push_due && is_urgent() {
+            self.push_due = now + MIN_PUSH_INTERVAL;
+            effects.push(Effect::PushRecord);
+        }
+    }
+
     /// Returns this node's view of the apiservers' health if it should be gossiped now: it has
     /// changed enough, and the rate limits allow it.
     pub(super) fn update(

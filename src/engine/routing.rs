@@ -45,25 +45,17 @@ pub struct Upstream {
 }
 
 impl Routing {
-    /// The order in which one new connection tries the upstreams: group by group, and at random
-    /// within a group.
-    ///
-    /// `random_below(n)` returns a random number in `0..n`. It is called only while a group has
-    /// several upstreams left.
-    pub fn order(&self, mut random_below: impl FnMut(u64) -> u64) -> Vec<&Upstream> {
-        let mut order = Vec::with_capacity(self.upstreams.len());
-        for group in self
+    /// The order in which a connection tries the upstreams: group by group, each rotated by `turn`.
+    /// Consecutive connections have consecutive turns.
+    pub fn order(&self, turn: usize) -> Vec<&Upstream> {
+        let groups = self
             .upstreams
-            .chunk_by(|upstream, next| upstream.group == next.group)
-        {
-            let mut left: Vec<&Upstream> = group.iter().collect();
-            while left.len() > 1 {
-                let picked = random_below(left.len() as u64);
-                order.push(left.remove(usize::try_from(picked).unwrap_or(0)));
-            }
-            order.append(&mut left);
-        }
-        order
+            .chunk_by(|upstream, next| upstream.group == next.group);
+        let rotated = groups.flat_map(|group| {
+            let (behind, ahead) = group.split_at(turn % group.len());
+            ahead.iter().chain(behind)
+        });
+        rotated.collect()
     }
 
     /// The top-ranked upstreams, which are all equally good.

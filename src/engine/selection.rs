@@ -1,13 +1,13 @@
 //! Ranks the endpoints for new connections.
 //!
-//! Endpoints with the same rank form a group, and each connection picks a member of the group at
-//! random. All endpoints whose round trip is close to the lowest share a rank (the *latency band*).
+//! Endpoints with the same rank form a group, and a node's connections take its members in
+//! rotation. All endpoints whose round trip is close to the lowest share a rank (the *latency band*).
 //! The obvious alternative, a single nearest endpoint, would change with every millisecond of
 //! noise, and the new connections of the whole cluster would follow it each time.
 
 use std::time::Duration;
 
-use super::assessment::Assessment;
+use super::assessment::{Assessment, Standing};
 use super::endpoint::{Endpoint, Source};
 use super::endpoint_set::Tier;
 use super::policy;
@@ -27,6 +27,8 @@ struct Candidate {
     class: Score,
     is_answering: bool,
     has_late_pings: bool,
+    /// A late handshake would only add load elsewhere if it were replayed.
+    keeps_clients: bool,
     sources: Vec<Source>,
     rtt: Option<Duration>,
     /// The round trip as measured by this node. Timeouts are based on this instead of `rtt`, which
@@ -48,6 +50,7 @@ impl Candidate {
             class: endpoint.class(),
             is_answering: endpoint.is_answering,
             has_late_pings: endpoint.has_late_pings(),
+            keeps_clients: endpoint.standing == Standing::KeepsClients,
             sources: endpoint.entry.sources.clone(),
             rtt: round_trips.estimate,
             own_rtt: round_trips.own,
@@ -180,9 +183,11 @@ fn upstream(candidate: &Candidate, group: u32, is_available: bool) -> Upstream {
                 .unwrap_or_default()
                 .saturating_mul(policy::DIAL_TIMEOUT_ROUND_TRIPS),
         ),
-        first_byte_timeout: candidate
-            .own_rtt
-            .map_or(policy::MAX_FIRST_BYTE_TIMEOUT, first_byte_timeout),
+        first_byte_timeout: match candidate.own_rtt {
+            _ if candidate.keeps_clients => policy::CLIENT_HANDSHAKE_TIMEOUT,
+            Some(rtt) => first_byte_timeout(rtt),
+            None => policy::MAX_FIRST_BYTE_TIMEOUT,
+        },
         handshake_permits: handshake_permits(candidate.path_rtt),
         sources: candidate.sources.clone(),
     }
@@ -209,6 +214,7 @@ mod tests {
             },
             is_answering: true,
             has_late_pings: false,
+            keeps_clients: false,
             sources: vec![Source::Gossip],
             rtt: rtt_ms.map(|ms| Duration::from_secs_f64(ms / 1e3)),
             own_rtt: None,
@@ -227,25 +233,6 @@ mod tests {
                 std::net::IpAddr::V6(_) => 0,
             })
             .collect()
-    }
-
-    #[test]
-    fn a_group_of_one_needs_no_random_number() {
-        let (routing, _) = rank(&[
-            candidate(1, Some(1.0)),
-            candidate(2, Some(20.0)),
-            candidate(3, Some(20.0)),
-        ]);
-        let mut picks = 0;
-        let order = routing.order(|_| {
-            picks += 1;
-            0
-        });
-        assert_eq!(
-            (order.len(), picks),
-            (3, 1),
-            "one random number for the group of two"
-        );
     }
 
     #[test]
@@ -318,9 +305,9 @@ mod tests {
             candidate(2, Some(0.3)),
             candidate(3, Some(0.9)),
         ]);
-        for number in 0..2000 {
+        for number in 0..6 {
             assert_ne!(
-                routing.order(|n| number % n)[0].endpoint,
+                routing.order(number)[0].endpoint,
                 candidate(1, None).endpoint
             );
         }
@@ -384,7 +371,7 @@ mod tests {
         let all: Vec<_> = (1..=3).map(|last| candidate(last, Some(1.0))).collect();
         let (routing, _) = rank(&all);
         for (number, member) in (0..).zip(&all) {
-            assert_eq!(routing.order(|n| number % n)[0].endpoint, member.endpoint);
+            assert_eq!(routing.order(number)[0].endpoint, member.endpoint);
         }
     }
 
@@ -392,7 +379,7 @@ mod tests {
     fn the_order_of_a_connection_has_each_upstream_once() {
         let all: Vec<_> = (1..=9).map(|last| candidate(last, Some(1.0))).collect();
         let (routing, _) = rank(&all);
-        let mut order = routing.order(|n| n - 1);
+        let mut order = routing.order(4);
         order.sort_by_key(|upstream| upstream.endpoint);
         order.dedup_by_key(|upstream| upstream.endpoint);
         assert_eq!(order.len(), 9);

@@ -89,10 +89,14 @@ impl Harness {
     }
 
     pub(crate) fn unstarted(listed: &[u8]) -> Harness {
+        Harness::with_seed(listed, 7)
+    }
+
+    pub(crate) fn with_seed(listed: &[u8], seed: u64) -> Harness {
         let settings = EngineSettings {
             advertised: Vec::new(),
             discovers: true,
-            seed: 7,
+            seed,
             tick: Tick::default(),
         };
         let mut harness = Harness {
@@ -142,12 +146,32 @@ impl Harness {
     /// Simulates a control-plane node that gossips its apiserver's address and status.
     pub(crate) fn announce(&mut self, number: u8, status: ApiserverState) {
         let mut records = self.engine.inputs.records.clone();
-        records.retain(|record| record.endpoints != [apiserver(number)]);
+        let is_its = |record: &mut MemberRecord| record.endpoints == [apiserver(number)];
+        let before = records.extract_if(.., is_its).last();
         records.push(MemberRecord {
+            cpu: before.and_then(|record| record.cpu),
             status: Some(status),
             endpoints: vec![apiserver(number)],
             ..MemberRecord::default()
         });
+        self.handle(Event::Records(records));
+    }
+
+    /// Simulates a control-plane node that pushes its apiserver's `[used, load, spare]` CPU.
+    pub(crate) fn push_cpu(&mut self, number: u8, [used, load, spare]: [u32; 3]) {
+        let is_its = |record: &MemberRecord| record.endpoints == [apiserver(number)];
+        if !self.engine.inputs.records.iter().any(is_its) {
+            self.announce(number, ApiserverState::Ready);
+        }
+        let mut records = self.engine.inputs.records.clone();
+        for record in records.iter_mut().filter(|record| is_its(record)) {
+            record.cpu = Some(Cpu {
+                used,
+                load,
+                spare,
+                serial: record.cpu.map_or(0, |cpu| cpu.serial.wrapping_add(1)),
+            });
+        }
         self.handle(Event::Records(records));
     }
 

@@ -315,7 +315,7 @@ impl Contacts {
 
     /// Stores the signed record with which a control-plane node has answered this node's report.
     /// The caller has verified the signature.
-    pub(super) fn handle_answer(&mut self, now: Instant, from: SocketAddr, answer: Update) {
+    pub(super) fn handle_answer(&mut self, now: Instant, from: SocketAddr, mut answer: Update) {
         let is_known = self.live(now).any(|Member { sighting, .. }| {
             sighting.record.instance == answer.record.instance && sighting.address != from
         });
@@ -323,6 +323,14 @@ impl Contacts {
             return self.mark_alias(from);
         }
 
+        // A push may have overtaken the answer, which then shows only that the node is live.
+        if let Some(known) = self.all.get(&from).and_then(Contact::member)
+            && known.sighting.record.instance == answer.record.instance
+            && known.serial > answer.serial
+        {
+            answer.record.clone_from(&known.sighting.record);
+            answer.serial = known.serial;
+        }
         self.follow_members(now, from, &answer);
         let Some(contact) = self.all.get_mut(&from) else {
             return;
@@ -344,16 +352,17 @@ impl Contacts {
         let Some(contact) = self.all.get_mut(&from) else {
             return;
         };
-        // Send a `Report` with a new nonce in two cases:
-        // - The sender is stopping. After its restart, the `Report` tells it this node's address.
-        // - An earlier `Report` is unanswered. Its answer may be older than `push`, and the new
-        //   nonce makes this node ignore that answer.
-        if push.is_last || contact.question.is_some() {
+        if push.is_last {
+            // After the sender's restart, this report tells it this node's address. The new nonce
+            // keeps a late answer of the old process from ending the attempts.
             contact.question = Some(Question {
                 nonce: rand::random(),
                 attempts_left: ATTEMPTS,
                 is_due: false,
             });
+        } else if let Some(question) = &mut contact.question {
+            // The nonce stays, or a node that answers more slowly than it pushes would expire.
+            question.attempts_left = ATTEMPTS;
         }
         if let Identity::ControlPlane(member) = &mut contact.identity {
             member.sighting.record = push.record;

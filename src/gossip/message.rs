@@ -18,7 +18,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::crypto::KeyId;
 use crate::config::keyring::MAX_KEYS;
-use crate::engine::event::{ApiserverState, HealthState, Observation, Role};
+use crate::engine::event::{ApiserverState, Cpu, HealthState, Observation, Role};
 use crate::engine::policy::{MAX_ENDPOINTS_PER_MEMBER, MAX_OBSERVATIONS, MAX_REASON_BYTES};
 use crate::engine::{Endpoint, EndpointTag};
 use crate::protection::verdict::Level;
@@ -75,6 +75,8 @@ pub struct Record {
     /// The apiserver addresses that the other live control-plane nodes have announced to this node.
     /// They serve a receiver that can gossip with this node only.
     pub member_endpoints: Vec<Endpoint>,
+    /// [`None`] if the node cannot measure its apiserver.
+    pub cpu: Option<Cpu>,
 }
 
 /// What each node sends to each control-plane node every few seconds.
@@ -122,6 +124,19 @@ struct RoundTrip {
 impl Record {
     pub(crate) fn is_control_plane(&self) -> bool {
         self.role == Some(Role::ControlPlane)
+    }
+
+    /// The record without the fields that count only in a signed message.
+    pub(super) fn unsigned_part(self) -> Record {
+        Record {
+            endpoints: Vec::new(),
+            status: None,
+            members: Vec::new(),
+            reason: String::new(),
+            member_endpoints: Vec::new(),
+            cpu: None,
+            ..self
+        }
     }
 
     /// Whether the record's fields are within their size limits, and its texts are printable ASCII,
@@ -177,6 +192,17 @@ impl RoundTrip {
 pub fn encode(message: &impl Serialize) -> Vec<u8> {
     bincode::serde::encode_to_vec(message, bincode::config::standard())
         .expect("bincode can encode all types of this module")
+}
+
+/// Leaves out zeros at the end, which [`decode`] adds again in every release. So a report pays nothing
+/// for the fields that only signed messages use.
+pub(super) fn encode_report(report: &Report) -> Vec<u8> {
+    let mut bytes = encode(report);
+    // The other half of the padding is for the fields that only the receiver knows.
+    let end = bytes.iter().rev().take(MISSING_FIELDS.len() / 2);
+    let zeros = end.take_while(|byte| **byte == 0).count();
+    bytes.truncate(bytes.len() - zeros);
+    bytes
 }
 
 /// [`None`] if the message is malformed.

@@ -8,7 +8,8 @@
 //! 3. A node believes a record only while the signer keeps answering. A node that has gone therefore
 //!    disappears by itself, and replaying an old update has no effect.
 //! 4. When the status of its apiserver changes, a control-plane node *pushes* an update to all nodes
-//!    that report to it. The answer to the next report repairs a lost push.
+//!    that report to it. The answer to the next report repairs a lost push. While any apiserver is
+//!    slow, it also pushes every two seconds, for the figures of its apiserver's CPU.
 //! 5. Control-plane nodes find each other with chitchat. In their records, they name each other and
 //!    each other's apiservers, so that one seed is enough to find all.
 //!
@@ -57,7 +58,7 @@ pub(crate) use self::peers::{Peer, Survey};
 use self::protocol::GossipProtocol;
 pub(crate) use self::protocol::{GossipSettings, News};
 use self::task::Task;
-use crate::engine::event::LocalHealth;
+use crate::engine::event::{Cpu, LocalHealth};
 use crate::protection::verdict::{Finding, Level};
 use crate::world::{DatagramSocket, World};
 
@@ -97,6 +98,15 @@ impl Gossip {
                 own.reason = health.reason;
             });
         });
+    }
+
+    /// Sends nothing, so it need not wake the task.
+    pub(crate) fn set_cpu(&self, cpu: Option<Cpu>) {
+        self.task.protocol.lock().set_cpu(cpu);
+    }
+
+    pub(crate) fn push(&self) {
+        self.change(GossipProtocol::push_once);
     }
 
     pub(crate) fn set_verdict(&self, level: Level) {

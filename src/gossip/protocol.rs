@@ -19,7 +19,7 @@ use super::peers::{self, Survey};
 use super::reporters::Reporters;
 use super::stats::{DropReason, GossipStats};
 use crate::engine::Endpoint;
-use crate::engine::event::{HealthState, MemberRecord, Role};
+use crate::engine::event::{Cpu, HealthState, MemberRecord, Role};
 use crate::support::text::list;
 
 /// How many times a control-plane node resends a change of its state, one second apart. Receivers
@@ -243,6 +243,17 @@ impl GossipProtocol {
         self.change_record(now, |own| own.members = members);
     }
 
+    /// Sets the figures that the next answers and pushes carry.
+    pub(super) fn set_cpu(&mut self, cpu: Option<Cpu>) {
+        self.own.cpu = cpu;
+    }
+
+    /// Pushes the record without repeats, because the next push follows soon.
+    pub(super) fn push_once(&mut self, now: Instant) {
+        self.serial += 1;
+        self.push(now, false);
+    }
+
     pub(super) fn push_last(&mut self, now: Instant) {
         self.serial += 1;
         self.push(now, true);
@@ -261,9 +272,9 @@ impl GossipProtocol {
             let report = Report {
                 nonce,
                 interval_s: u8::try_from(self.contacts.interval.as_secs()).unwrap_or(u8::MAX),
-                record: self.own.clone(),
+                record: self.own.clone().unsigned_part(),
             };
-            self.request(to, Kind::Report, message::encode(&report));
+            self.request(to, Kind::Report, message::encode_report(&report));
         }
         std::mem::take(&mut self.outbox)
     }
@@ -291,6 +302,7 @@ impl GossipProtocol {
                 .filter(|observation| observation.state != HealthState::Down);
             news.records.push(MemberRecord {
                 status: record.status,
+                cpu: record.cpu,
                 reason: record.reason.clone(),
                 endpoints: addressable(&record.endpoints),
                 member_endpoints: addressable(&record.member_endpoints),

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::contacts::MAX_INTERVAL;
-use super::message::{Record, Report};
+use super::message::Report;
 use super::peers::Sighting;
 use super::stats::DropReason;
 
@@ -34,15 +34,8 @@ impl Reporters {
         if previous.is_none() && self.0.len() >= MAX_NODES {
             return Err(DropReason::TableFull);
         }
-        // A report is unsigned, so any worker could forge it. Drop the apiserver's addresses and
-        // state, and the list of control-plane nodes: these are trusted only in a signed message.
-        let record = Record {
-            endpoints: Vec::new(),
-            status: None,
-            members: Vec::new(),
-            member_endpoints: Vec::new(),
-            ..report.record
-        };
+        // A report is unsigned, so any worker could forge it.
+        let record = report.record.unsigned_part();
         let interval = Duration::from_secs(report.interval_s.into()).min(MAX_INTERVAL);
         let mut sighting = Sighting::new(now, now + interval, from, record, previous);
         sighting.local_address = at;

@@ -28,6 +28,8 @@ pub(crate) const CONFIRMATION_TIME: Duration = Duration::from_secs(5);
 /// How long an address that the node holds may be down before the node is degraded. A move of the
 /// VIP and a restart of an apiserver behind it take less.
 const HELD_ADDRESS_GRACE: Duration = Duration::from_mins(1);
+/// An apiserver's node has found its process, and gossiped its CPU, this long after its start.
+const FIRST_FIGURES_TIME: Duration = Duration::from_secs(40);
 /// The beginning of each reason that names addresses outside `allow-cidrs`.
 pub(crate) const EXCLUSION: &str = "allow-cidrs excludes";
 
@@ -311,6 +313,7 @@ pub(crate) fn judge(mut facts: Facts<'_>) -> Verdict {
         not_covered.extend(name_pods_using_load_balancer(
             facts.pods_using_load_balancer,
         ));
+        not_covered.extend(name_apiservers_without_figures(facts.endpoints));
         if facts.is_gossip_off && facts.has_list() {
             not_covered.push("leaders whose apiserver loses etcd (gossip is off)".to_owned());
         }
@@ -383,6 +386,27 @@ fn name_pods_using_load_balancer(pods: &[IpAddr]) -> Option<String> {
         "the {noun} at {} (connected to the load balancer, not to the Service `kubernetes`)",
         addresses.join(", ")
     ))
+}
+
+/// Names the apiservers of whose CPU this node knows nothing, if it has several to choose from.
+fn name_apiservers_without_figures(endpoints: &[Explanation]) -> Option<String> {
+    let mut usable = Vec::from_iter(endpoints);
+    usable.retain(|endpoint| {
+        endpoint.is_usable() && endpoint.eligible && !is_load_balancer(&endpoint.sources)
+    });
+    let lacking = usable.iter().filter(|apiserver| {
+        apiserver.cpu.is_none() && apiserver.state_s >= FIRST_FIGURES_TIME.as_secs()
+    });
+    let mut lacking: Vec<String> = lacking
+        .map(|apiserver| apiserver.endpoint.to_string())
+        .collect();
+    lacking.sort();
+    (usable.len() > 1 && !lacking.is_empty()).then(|| {
+        format!(
+            "clients of a slow apiserver (this node gets no figures of the CPU of {})",
+            lacking.join(", ")
+        )
+    })
 }
 
 fn judge_gossip(facts: &Facts<'_>) -> Option<Finding> {

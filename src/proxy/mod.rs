@@ -111,6 +111,7 @@ impl Proxy {
             wait_queue: WaitQueue::new(),
             handshake_limit: HandshakeLimit::default(),
             replay_budget: ReplayBudget::default(),
+            next_turn: usize::from(rand::random::<u16>()).into(),
             clients: Clients::new(max_connections),
             paused: Mutex::default(),
         });

@@ -31,6 +31,7 @@ use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -86,6 +87,8 @@ pub(super) struct Race<'a, 'c, 'n> {
     shared: &'a ProxyState,
     routing: watch::Receiver<Arc<Routing>>,
     context: &'a mut ClientContext<'c>,
+    /// This client's place in the rotation among equally good upstreams.
+    turn: usize,
     /// Upstreams that are still to be dialled, in order.
     candidates: VecDeque<DialTarget>,
     /// Upstreams already dialled for this client, each with its worst health state since that dial.
@@ -125,6 +128,7 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
             shared,
             routing: shared.routing.clone(),
             context,
+            turn: shared.next_turn.fetch_add(1, Ordering::Relaxed),
             candidates: VecDeque::new(),
             tried: Vec::new(),
             redials: 0,
@@ -153,7 +157,7 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
 
     /// Rebuilds `candidates` from the untried upstreams, most preferred first.
     fn rank_candidates(&mut self, routing: &Routing) {
-        let order = routing.order(|below| rand::random_range(0..below.max(1)));
+        let order = routing.order(self.turn);
         let mut candidates: Vec<DialTarget> = order.into_iter().map(DialTarget::from).collect();
         candidates.retain(|next| !self.has_tried(next.endpoint));
         self.candidates = candidates.into();

@@ -1,6 +1,7 @@
 //! The state that all connection tasks of the proxy share.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 
 use tokio::sync::{mpsc, watch};
 
@@ -29,6 +30,9 @@ pub(super) struct ProxyState {
     pub(super) wait_queue: Arc<WaitQueue>,
     pub(super) handshake_limit: HandshakeLimit,
     pub(super) replay_budget: ReplayBudget,
+    /// The next connection's place in the [rotation](Routing::order). It starts at random, so that the
+    /// nodes do not all begin with the same apiserver.
+    pub(super) next_turn: AtomicUsize,
     pub(super) clients: Arc<Clients>,
     /// On a restart, each task leaves its connection here for [`Proxy::pause`](super::Proxy::pause)
     /// to collect.

@@ -11,7 +11,7 @@ use crate::engine::event::HealthState;
 use crate::protection::verdict::CONFIRMATION_TIME;
 use crate::report::admin::StatusOptions;
 use crate::report::output::{Failure, Span, Text, Tone, WIDTH, print_error, print_json};
-use crate::report::table::{duration, seconds, state, table};
+use crate::report::table::{duration, load_and_spare, seconds, state, table};
 
 /// Maximum height of the report: a 24-line terminal, minus one line for the shell prompt.
 const MAX_LINES: usize = 23;
@@ -144,16 +144,26 @@ fn text(view: &ClusterView) -> Text {
 }
 
 fn apiserver_table(apiservers: &[&Apiserver]) -> Text {
-    let row = |apiserver: &&Apiserver| -> [Span; 4] {
+    let row = |apiserver: &&Apiserver| -> [Span; 5] {
         [
             cut(&apiserver.name).into(),
             state(apiserver.state),
             duration(apiserver.since_s as f64).into(),
             format!("{:3}% ({})", apiserver.share, apiserver.connections).into(),
+            load_and_spare(apiserver.cpu).into(),
         ]
     };
     let rows: Vec<_> = apiservers.iter().map(row).collect();
-    table(["APISERVER", "STATE", "FOR", "REPORTED SHARE"], &rows)
+    table(
+        [
+            "APISERVER",
+            "STATE",
+            "FOR",
+            "REPORTED SHARE",
+            "LOAD/SPARE CORES",
+        ],
+        &rows,
+    )
 }
 
 fn finding(finding: &ClusterFinding) -> Text {
@@ -200,6 +210,7 @@ fn cut(name: &str) -> String {
 mod tests {
     use super::*;
     use crate::agent::reporting::cluster_view::tests::{Cluster, troubled};
+    use crate::engine::explain::Cores;
 
     #[test]
     fn the_verdict_comes_first_then_apiservers_then_findings() {
@@ -207,15 +218,22 @@ mod tests {
         cluster.set_state(1, HealthState::Down);
         cluster.nodes[4].record.observations[1].state = HealthState::Ready;
         cluster.nodes[5].away = Some(Duration::from_secs(900));
+        let mut view = cluster.view();
+        view.apiservers[0].cpu = Some(Cores {
+            used: 1.0,
+            load: 1.25,
+            spare: 0.5,
+        });
+        view.apiservers[1].cpu = None;
         assert_eq!(
-            text(&cluster.view()).to_string(),
+            text(&view).to_string(),
             "\
 Needs attention: 2 of 3 apiservers ready, 5 of 6 nodes live
 
-APISERVER  STATE  FOR     REPORTED SHARE
-cp-1       ready  10 min   33% (10)
-cp-2       down   10 min   33% (10)
-cp-3       ready  10 min   33% (10)
+APISERVER  STATE  FOR     REPORTED SHARE  LOAD/SPARE CORES
+cp-1       ready  10 min   33% (10)       1.25/0.50
+cp-2       down   10 min   33% (10)       -
+cp-3       ready  10 min   33% (10)       0.00/0.00
 
 problem  cp-2 is down: the reason
 problem  1 of 5 nodes can use cp-2

@@ -1,5 +1,6 @@
 //! `prismesh status`: this node and its endpoints, best first.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use crate::engine::{Explanation, Source};
 use crate::protection::verdict::{CONFIRMATION_TIME, EXCLUSION, Level};
 use crate::report::admin::StatusOptions;
 use crate::report::output::{Failure, Span, Text, Tone, print, print_json, print_raw};
-use crate::report::table::{milliseconds, optional, state, table};
+use crate::report::table::{load_and_spare, milliseconds, optional, state, table};
 use crate::support::text::{list, takes_escapes};
 
 #[derive(Debug, Args)]
@@ -114,6 +115,9 @@ fn text(status: &admin::Status) -> Text {
     if let Some(pods) = &status.pods {
         field("pods".into(), pods.to_string());
     }
+    if let Some(cpu) = cpu_of_apiservers(status) {
+        field("cpu".into(), cpu);
+    }
     let tone = match status.verdict.level {
         Level::Protected => Tone::Good,
         Level::Degraded => Tone::Warning,
@@ -157,6 +161,21 @@ fn text(status: &admin::Status) -> Text {
         _ => table(heading, &rows),
     });
     text
+}
+
+/// [`None`] if this node has the figures of no apiserver.
+fn cpu_of_apiservers(status: &admin::Status) -> Option<String> {
+    let measured = status
+        .upstreams
+        .iter()
+        .filter(|upstream| upstream.cpu.is_some());
+    let describe = |upstream: &Explanation| {
+        let addr = upstream.endpoint.addr();
+        let name = node_of(status, addr).map_or(addr.to_string(), String::clone);
+        format!("{name} {}", load_and_spare(upstream.cpu))
+    };
+    let all = BTreeSet::from_iter(measured.map(describe));
+    (!all.is_empty()).then(|| format!("load/spare cores: {}", list(all)))
 }
 
 fn sources(upstream: &Explanation) -> String {

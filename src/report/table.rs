@@ -3,6 +3,7 @@
 use jiff::fmt::friendly::SpanParser;
 
 use crate::engine::event::HealthState;
+use crate::engine::explain::Cores;
 use crate::report::output::{Span, Text, Tone, WIDTH};
 
 /// A cell without a value.
@@ -82,6 +83,10 @@ pub(crate) fn optional(value: Option<impl ToString>) -> String {
 
 pub(crate) fn milliseconds(time: Option<f64>) -> String {
     optional(time.map(|time| format!("{time:.*} ms", if time < 10.0 { 2 } else { 0 })))
+}
+
+pub(crate) fn load_and_spare(cpu: Option<Cores>) -> String {
+    optional(cpu.map(|cpu| format!("{:.2}/{:.2}", cpu.load, cpu.spare)))
 }
 
 /// A duration in its largest suitable unit.

@@ -192,12 +192,17 @@ stalls() { control_plane_fault "An apiserver under load stalls for 3 s, again an
 
 # starve_apiserver SECONDS: the apiserver runs for 20 ms after each pause of this length.
 starve_apiserver() {
-    # Clients leave a slow apiserver only for one that has been faultless for 30 s.
+    # An apiserver's load is its mean over this time, which must not include the last fault.
     sleep 30
     local process
     process=$(on "$victim" pgrep -x kube-apiserver)
     on "$victim" "systemd-run --quiet --collect --unit starvation --property RuntimeMaxSec=60 \
         bash -c 'while kill -STOP $process; do sleep $1; kill -CONT $process; sleep 0.02; done'"
+    load_apiserver
+}
+
+# Requests keep the apiserver of $victim busy, until the unit `load` on the machine lb stops.
+load_apiserver() {
     on lb "systemd-run --quiet --collect --unit load --property RuntimeMaxSec=60 --property StandardOutput=null \
         curl --silent --insecure --http1.1 --parallel --parallel-immediate --parallel-max 100 \
         --cert /shared/admin.crt --key /shared/admin.key 'https://$(address "$victim"):6443/metrics?[1-5000]'"

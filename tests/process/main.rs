@@ -34,6 +34,7 @@ mod network {
 }
 
 mod gossip {
+    mod cpu;
     mod floods;
     mod intruders;
     mod loops;

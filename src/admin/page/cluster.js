@@ -57,11 +57,12 @@ function show(view) {
     ...view.findings.map(({ kind, text, nodes }) =>
       make("p", "sign " + (kind == "note" ? "note" : "down"), text, small(names(nodes)))));
   $("#apiservers").replaceChildren(
-    row("th", ["Node", "State", "Reported connections", "The last " + duration(span)]),
+    row("th", ["Node", "State", "Reported connections", "CPU load", "The last " + duration(span)]),
     ...view.apiservers.map((one, place) => row("td", [
       [make("b", "", one.name), small(one.endpoint)],
       make("span", "sign " + one.state, `${one.state.replace("-", " ")} for ${duration(one.since_s)}`),
       [`${one.share}% (${one.connections})`, make("div", "share", bar("", one.share))],
+      one.cpu ? [`${one.cpu.load.toFixed(2)} cores`, small(`${one.cpu.spare.toFixed(2)} spare`)] : one.load_balancer ? "" : "unknown",
       strip(view, place, span),
     ])));
   $("#opinions").replaceChildren(row("th", ["", ...view.apiservers.map(one => one.name)]), ...view.opinions.map(opinion));

@@ -130,6 +130,7 @@ fn a_status() -> Status {
             unsigned: false,
             state_s: 0,
             unready_s: 0,
+            cpu: None,
             endpoint: endpoint(),
             state: HealthState::Ready,
             sources: vec![Source::Gossip],
@@ -299,7 +300,8 @@ async fn the_status_is_json_with_the_documented_fields() {
         serde_json::json!({"endpoint": "10.0.0.1:6443", "state": "ready", "sources": ["gossip"], "rtt_ms": 0.4, "rtt_via_peer_ms": null,
             "reason": "",
             "connections": 2, "preferred": true, "eligible": true,
-            "readiness_unknown": false, "lacks_http2": false, "last_resort": false, "unsigned": false, "state_s": 0, "unready_s": 0})
+            "readiness_unknown": false, "lacks_http2": false, "last_resort": false, "unsigned": false, "state_s": 0, "unready_s": 0,
+            "cpu": null})
     );
     let mut fields: Vec<&str> = value
         .as_object()

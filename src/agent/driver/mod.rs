@@ -18,7 +18,7 @@ use super::state::learnt::Learnt;
 use crate::config::Config;
 use crate::engine::event::{
     Configuration, HealthState, History, LeftOut, LocalHealth, Notice, PingEvent, PodOrders,
-    ProbeRequest, ResetReason,
+    ProbeRequest, ResetReason, StayReason,
 };
 use crate::engine::policy::LASTING_FAULT_TIME;
 use crate::engine::{Effect, Endpoint, Event, Explanation, Routing, Source};
@@ -321,6 +321,16 @@ impl Driver {
             }
             Effect::ReleaseClients => self.proxy.release_clients(),
             Effect::Publish(health) => self.publish(health),
+            Effect::PublishCpu(cpu) => {
+                if let Some(gossip) = self.gossip.get() {
+                    gossip.set_cpu(cpu);
+                }
+            }
+            Effect::PushRecord => {
+                if let Some(gossip) = self.gossip.get() {
+                    gossip.push();
+                }
+            }
             Effect::SaveEndpoints(endpoints) => {
                 self.learnt
                     .send_modify(|learnt| learnt.apiservers = endpoints);
@@ -425,6 +435,11 @@ fn log(notice: &Notice, prober: &dyn Prober) {
             connections,
             is_dry_run,
         } => log_eviction(*endpoint, *reason, *connections, *is_dry_run),
+        Notice::ClientsStay {
+            endpoint,
+            reason,
+            connections,
+        } => log_stay(*endpoint, *reason, *connections),
         Notice::EndpointLeftOut {
             endpoint,
             source,
@@ -468,5 +483,14 @@ fn log_eviction(endpoint: Endpoint, reason: ResetReason, connections: u32, is_dr
         info!(%endpoint, reason, evidence, connections, "{action}");
     } else {
         warn!(%endpoint, reason, evidence, connections, "{action}");
+    }
+}
+
+fn log_stay(endpoint: Endpoint, reason: StayReason, connections: u32) {
+    let (action, reason) = ("clients stay on a slow apiserver", reason.to_string());
+    if connections == 0 {
+        info!(%endpoint, reason, "{action}; none passes through the agent");
+    } else {
+        warn!(%endpoint, reason, connections, "{action}");
     }
 }

@@ -28,6 +28,7 @@ use crate::proxy::forward::PIPES;
 use crate::support::text::{list, printable};
 use crate::world::{Clock, DatagramSocket, Net, Store, WallClock, World, real};
 
+mod apiserver_cpu;
 mod handover;
 mod heartbeat;
 pub(crate) mod root_link;
@@ -139,6 +140,7 @@ pub(super) async fn run(
     };
     let stop = tokio::select! {
         never = root_link::run(agent.shared.clone(), agent.pod_orders(), reloads) => match never {},
+        never = apiserver_cpu::run(&agent.shared) => match never {},
         stop = serve => stop,
         never = &mut heartbeats => match never {},
     };

@@ -2,7 +2,8 @@
 //!
 //! A command requests the status, and gets one response. The root service stays connected, and each
 //! side sends a report on connecting and after each change. Reports carry the full state, so
-//! reconnecting is enough to resynchronise after either side restarts.
+//! reconnecting is enough to resynchronise after either side restarts. On a control-plane node, the root
+//! service also sends a sample of the apiserver's CPU each second.
 
 use std::convert::Infallible;
 use std::io;
@@ -19,7 +20,7 @@ use crate::admin::Backend as _;
 use crate::agent::reporting::root_problems::{RootReport, has_root_service};
 use crate::agent::shared::SharedState;
 use crate::config::HostPort;
-use crate::engine::event::PodOrders;
+use crate::engine::event::{CpuSample, PodOrders};
 use crate::world::ANSWER_TIMEOUT;
 use crate::world::real::{Link, uptime};
 
@@ -39,6 +40,8 @@ const ORDER_REPEAT_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) enum Request {
     Status,
     Report(Box<RootReport>),
+    /// Sent only to an agent that [takes them](AgentReport::takes_cpu_samples).
+    CpuSample(CpuSample),
 }
 
 /// The agent's message to the root service, which treats it as untrusted input.
@@ -51,6 +54,7 @@ pub(crate) struct AgentReport {
     pub(crate) orders: PodOrders,
     /// An apiserver has answered its last probe with 401 or 403.
     pub(crate) is_probe_refused: bool,
+    pub(crate) takes_cpu_samples: bool,
 }
 
 /// Listens on the Unix socket if the configuration needs the root service. While not listening,
@@ -136,12 +140,14 @@ async fn exchange_reports(
     shared: &SharedState,
     mut orders: watch::Receiver<PodOrders>,
 ) -> io::Result<Infallible> {
+    let add_cpu_sample = shared.cpu_sink();
     let mut refusals = shared.is_probe_refused.subscribe();
     loop {
         let own = AgentReport {
             sent: uptime(),
             orders: orders.borrow_and_update().clone(),
             is_probe_refused: *refusals.borrow_and_update(),
+            takes_cpu_samples: true,
         };
         link.send(&own).await?;
         let repetition = Instant::now() + ORDER_REPEAT_INTERVAL;
@@ -154,6 +160,7 @@ async fn exchange_reports(
             tokio::select! {
                 request = link.receive() => match request? {
                     Request::Report(report) => store(shared, *report),
+                    Request::CpuSample(sample) => add_cpu_sample(sample),
                     Request::Status => return Err(io::ErrorKind::InvalidData.into()),
                 },
                 Ok(()) = orders.changed() => break,

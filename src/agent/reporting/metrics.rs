@@ -9,6 +9,7 @@ use crate::agent::driver::EngineStatus;
 use crate::agent::shared::{SharedState, WaitingFor};
 use crate::engine::Explanation;
 use crate::engine::event::{HealthState, ResetReason};
+use crate::engine::explain::Cores;
 use crate::gossip;
 use crate::log::writer;
 use crate::protection::verdict::Level;
@@ -180,6 +181,24 @@ fn add_upstream_gauges(metrics: &mut Metrics, upstreams: &[Explanation], proxy: 
         "Estimated round trip",
         LABELS,
         round_trips,
+    );
+    let cpu = |part: fn(Cores) -> f64| {
+        let all = upstreams.iter();
+        all.filter_map(move |upstream| Some((labels(upstream), part(upstream.cpu?))))
+    };
+    metrics.add(
+        Kind::Gauge,
+        "prismesh_upstream_cpu_load_cores",
+        "The CPU that the apiserver has lately needed",
+        LABELS,
+        cpu(|cores| cores.load),
+    );
+    metrics.add(
+        Kind::Gauge,
+        "prismesh_upstream_cpu_spare_cores",
+        "The CPU that the apiserver could get in addition",
+        LABELS,
+        cpu(|cores| cores.spare),
     );
 }
 

@@ -22,36 +22,6 @@ fn the_proxy_and_the_pods_leave_a_dead_apiserver_together() {
     }
 }
 
-/// For each of 40 nodes, how long it stays on an apiserver whose pings first take `before`, and then
-/// a second.
-fn times_until_eviction(before: Duration) -> Vec<Duration> {
-    let time_of_node = |seed| {
-        let mut node = Harness::new(&[1, 2]);
-        node.engine.settings.seed = seed;
-        node.set(1, Server::Slow(before));
-        node.run_for(secs(15));
-        let began = node.now;
-        node.set(1, Server::Slow(secs(1)));
-        node.run_for(secs(60));
-        node.first_eviction().expect("an eviction").0.since(began)
-    };
-    (0..40).map(time_of_node).collect()
-}
-
-#[test]
-fn all_nodes_leave_an_apiserver_that_starves_suddenly() {
-    let times = times_until_eviction(Duration::from_millis(5));
-    assert!(times.iter().all(|time| *time <= FAILOVER_TIME), "{times:?}");
-}
-
-#[test]
-fn nodes_leave_an_apiserver_in_turn_if_its_delay_has_built_up() {
-    let times = times_until_eviction(Duration::from_millis(300));
-    let early = times.iter().filter(|time| **time <= FAILOVER_TIME);
-    assert!(early.count() <= times.len() / 4, "{times:?}");
-    assert!(times.iter().all(|time| *time <= secs(30)), "{times:?}");
-}
-
 #[test]
 fn a_hang_evicts_nothing_without_a_ready_reference() {
     for other in [Server::Hung, Server::Status(500), Server::Refusing] {

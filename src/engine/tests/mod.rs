@@ -9,6 +9,7 @@ use super::{Moment, Source, policy};
 mod baseline;
 mod endpoints;
 mod evictions;
+mod overload;
 mod readiness;
 mod rebalancing;
 mod reports;

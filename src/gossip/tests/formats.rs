@@ -7,7 +7,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 
 use super::*;
 use crate::config::keyring::MAX_KEYS;
-use crate::engine::event::{HealthState, Observation, Role};
+use crate::engine::event::{Cpu, HealthState, Observation, Role};
 use crate::engine::policy::{MAX_ENDPOINTS_PER_MEMBER, MAX_OBSERVATIONS, MAX_REASON_BYTES};
 use crate::engine::{Endpoint, EndpointTag};
 use crate::gossip::cookies::Header;
@@ -69,7 +69,11 @@ fn released_datagrams_have_the_same_meaning_in_both_directions() {
         assert!(datagrams.iter().map(|datagram| datagram.kind).eq(Kind::ALL));
         let body = |place: usize| Header::split(&datagrams[place].plaintext).unwrap().1;
 
-        let Report { record, .. } = decode_both_ways(body(0));
+        let report: Report = decode_both_ways(body(0));
+        let shortened = crate::gossip::message::encode_report(&report);
+        assert!(shortened.len() < body(0).len() && body(0).starts_with(&shortened));
+        assert_eq!(decode(&shortened).as_ref(), Some(&report));
+        let record = report.record;
         assert_eq!(
             (&*record.name, record.role),
             ("node-10", Some(Role::Worker))
@@ -100,6 +104,7 @@ fn missing_fields_new_fields_and_unknown_states_reject_no_record() {
     assert_eq!(decode(&longer), Some(update.clone()));
 
     let record = &update.record;
+    assert_eq!(record.cpu, None);
     let tail = encode(&(&record.members, &record.reason, &record.member_endpoints));
     let status_at = stored.len() - tail.len() - 1;
     let mut expected = update;
@@ -115,6 +120,7 @@ fn missing_fields_new_fields_and_unknown_states_reject_no_record() {
 
 #[test]
 fn the_largest_update_is_valid_and_fits_into_a_datagram() {
+    const ROOM_FOR_NEW_FIELDS: usize = 32;
     let address: SocketAddr = "[fd00::1]:65535".parse().unwrap();
     let observation = Observation {
         endpoint: EndpointTag(1),
@@ -130,7 +136,13 @@ fn the_largest_update_is_valid_and_fits_into_a_datagram() {
     };
     let (record, keyring) = (&mut update.record, Keyring::random());
     record.name = "n".repeat(253);
-    record.version = "v".repeat(64);
+    record.version = env!("CARGO_PKG_VERSION").to_owned();
+    record.cpu = Some(Cpu {
+        used: u32::MAX,
+        load: u32::MAX,
+        spare: u32::MAX,
+        serial: u8::MAX,
+    });
     record.reason = "r".repeat(MAX_REASON_BYTES);
     record.keys = keyring.key_ids().repeat(MAX_KEYS);
     record.observations = vec![observation; MAX_OBSERVATIONS];
@@ -140,7 +152,8 @@ fn the_largest_update_is_valid_and_fits_into_a_datagram() {
         vec![address.into(); MAX_APISERVER_ADDRESSES - record.endpoints.len()];
     assert!(record.is_valid());
     let cipher = Cipher::new(&keyring, CLUSTER);
-    assert!(cipher.seal(None, Kind::Update, &encode(&update)).is_ok());
+    let longer = [encode(&update), vec![0; ROOM_FOR_NEW_FIELDS]].concat();
+    assert!(cipher.seal(None, Kind::Update, &longer).is_ok());
 }
 
 #[tokio::test(crate = "lab::virtual_time")]

@@ -2,6 +2,7 @@
 
 mod attacks;
 mod discovery;
+mod figures;
 mod formats;
 
 use std::collections::{BTreeMap, BTreeSet};

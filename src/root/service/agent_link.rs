@@ -9,6 +9,7 @@ use tokio::time::sleep;
 use tracing::warn;
 
 use crate::agent::process::root_link::{AgentReport, Request};
+use crate::engine::event::CpuSample;
 use crate::root::node::state::Reloads;
 use crate::root::node::user::Account;
 use crate::root::problems::Problems;
@@ -22,12 +23,13 @@ const AGENT_PAUSE: Duration = Duration::from_millis(5);
 /// meanwhile.
 const RECONNECT_DELAY: Duration = Duration::from_millis(250);
 
-/// Stays connected to the agent: sends it the root service's `problems`, and publishes the agent's
-/// reports in `received`.
+/// Stays connected to the agent: sends it the root service's `problems` and `samples`, and publishes the
+/// agent's reports in `received`.
 pub(super) async fn run(
     agent: Account,
     problems: &Problems,
     reloads: Reloads,
+    samples: &watch::Sender<Option<CpuSample>>,
     received: &watch::Sender<AgentReport>,
 ) -> Infallible {
     let mut logged = None;
@@ -40,7 +42,7 @@ pub(super) async fn run(
             match Link::connect(&state_dir, agent.user, MAX_REPORT_BYTES).await {
                 // If the connection fails, just reconnect. The agent reports the failure itself,
                 // and its last request to steer pods away from an apiserver expires on its own.
-                Ok(link) => _ = exchange_reports(link, problems, received).await,
+                Ok(link) => _ = exchange_reports(link, problems, samples, received).await,
                 // The agent is not running. Retry without logging.
                 Err(error)
                     if matches!(
@@ -61,18 +63,27 @@ pub(super) async fn run(
 async fn exchange_reports(
     mut link: Link,
     problems: &Problems,
+    samples: &watch::Sender<Option<CpuSample>>,
     received: &watch::Sender<AgentReport>,
 ) -> io::Result<Infallible> {
     let mut own = problems.subscribe();
     own.mark_changed();
+    let (mut samples, mut takes_samples) = (samples.subscribe(), false);
     loop {
         tokio::select! {
+            Ok(()) = samples.changed(), if takes_samples => {
+                let sample = *samples.borrow();
+                if let Some(sample) = sample {
+                    link.send(&Request::CpuSample(sample)).await?;
+                }
+            }
             Ok(()) = own.changed() => {
                 let report = Request::Report(Box::new(own.borrow().clone()));
                 link.send(&report).await?;
             }
             report = link.receive() => {
                 received.send_replace(report?);
+                takes_samples = received.borrow().takes_cpu_samples;
                 sleep(AGENT_PAUSE).await;
             }
         }

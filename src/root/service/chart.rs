@@ -3,6 +3,7 @@
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt as _, chown};
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
@@ -25,6 +26,8 @@ use crate::root::redirect::check_no_other_agent;
 
 /// The volume in which the agent creates its state directory.
 const STATE_VOLUME: &str = "/var/lib/prismesh";
+/// Where a pod on a control-plane node has the node's `/proc`.
+const PROC_VOLUME: &str = "/host/proc";
 /// A new pod waits this long for the first answer of the API, before it reports a problem.
 pub(super) const FIRST_READ_TIME: Duration = Duration::from_secs(10);
 const FIRST_READ_CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -52,6 +55,14 @@ pub(super) struct PodOptions {
 }
 
 impl PodOptions {
+    /// The mount of procfs that shows the node's processes.
+    pub(super) fn proc(&self) -> &'static Path {
+        Path::new(match self.secret {
+            Some(_) => PROC_VOLUME,
+            None => "/proc",
+        })
+    }
+
     /// In the Helm chart's pod, takes the place of `prismesh enable`: saves these options to a
     /// file, without contacting the API. Does nothing outside a pod, or if the file exists.
     ///

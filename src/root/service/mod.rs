@@ -40,6 +40,7 @@ use crate::support::text::printable;
 use crate::world::real::runtime;
 
 mod agent_link;
+mod apiserver_cpu;
 mod chart;
 pub(super) mod desired;
 pub(super) mod hosts;
@@ -99,11 +100,13 @@ impl Service {
         let (reloaded, reloads) = tokio::sync::watch::channel(None);
         let agent_report = tokio::sync::watch::Sender::default();
         let redirected = tokio::sync::watch::Sender::default();
+        let samples = tokio::sync::watch::Sender::default();
         tokio::select! {
             never = keep_reconciling(agent, &problems, &reloaded, &redirected) => match never {},
             never = follow_api(agent, &problems, reloads.clone()) => match never {},
             never = path_check::run(agent, &problems, reloads.clone()) => match never {},
-            never = agent_link::run(agent, &problems, reloads.clone(), &agent_report) => match never {},
+            never = agent_link::run(agent, &problems, reloads.clone(), &samples, &agent_report) => match never {},
+            never = apiserver_cpu::run(self.pod.proc(), reloads.clone(), &samples) => match never {},
             never = pods::run(agent_report.subscribe(), redirected.subscribe(), &problems, reloads.clone()) => match never {},
             never = probe_token::run(agent, agent_report.subscribe()) => match never {},
             never = hosts::run(agent, &problems, reloads) => match never {},

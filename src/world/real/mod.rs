@@ -1,5 +1,6 @@
 //! The production implementations of the I/O traits: sockets, files and the wall clock.
 
+mod apiserver_cpu;
 mod datagram;
 mod link;
 mod net;
@@ -15,6 +16,7 @@ mod thread;
 mod uptime;
 mod wall;
 
+pub(crate) use apiserver_cpu::sample_apiserver;
 pub use datagram::{RealDatagram, RealDatagramSocket};
 pub(crate) use datagram::{has_route, is_own_address, reaches, routable};
 pub(crate) use link::Link;

@@ -1,7 +1,7 @@
 //! The sockets of this machine and the processes that hold them. All calls block.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::{fmt, io};
 
 use procfs::process::{FDTarget, Process, all_processes};
@@ -55,6 +55,37 @@ pub(crate) fn listening_users(addr: SocketAddr) -> BTreeSet<u32> {
     found.into_values().collect()
 }
 
+/// A listening TCP socket.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Listening {
+    pub(super) inode: u64,
+    pub(super) user: u32,
+}
+
+/// The socket that would accept a connection to `addr`.
+pub(super) fn listener_at(addr: SocketAddr) -> Option<Listening> {
+    let nowhere: IpAddr = match addr {
+        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    };
+    let (inode, user) = match Socket::find(addr, SocketAddr::new(nowhere, 0)) {
+        Ok(socket) => (socket.inode.into(), socket.user),
+        // A kernel without `sock_diag` gives the same error as one without that socket.
+        Err(_) => {
+            let is_wanted = |local, remote: SocketAddr| covers(local, addr) && remote.port() == 0;
+            sockets(Protocol::Tcp, is_wanted).pop_first()?
+        }
+    };
+    Some(Listening { inode, user })
+}
+
+/// The socket that listens at exactly `addr` in the network of this process.
+pub(super) fn listener_bound_to(process: &Process, addr: SocketAddr) -> Option<Listening> {
+    let is_wanted = |local, remote: SocketAddr| local == addr && remote.port() == 0;
+    let (inode, user) = sockets_beside(process, Protocol::Tcp, is_wanted).pop_first()?;
+    Some(Listening { inode, user })
+}
+
 fn sockets_at(protocol: Protocol, addr: SocketAddr) -> BTreeMap<u64, u32> {
     sockets(protocol, |local, _| {
         covers(local, addr) || covers(addr, local)
@@ -92,22 +123,30 @@ fn sockets(
     protocol: Protocol,
     is_wanted: impl Fn(SocketAddr, SocketAddr) -> bool,
 ) -> BTreeMap<u64, u32> {
-    let Ok(own) = Process::myself() else {
-        return BTreeMap::new();
-    };
+    let own = Process::myself();
+    own.map(|own| sockets_beside(&own, protocol, is_wanted))
+        .unwrap_or_default()
+}
+
+/// The same in the network of any process.
+fn sockets_beside(
+    process: &Process,
+    protocol: Protocol,
+    is_wanted: impl Fn(SocketAddr, SocketAddr) -> bool,
+) -> BTreeMap<u64, u32> {
     // A table that cannot be read counts as empty: the kernel may have no IPv6.
     let rows: Vec<_> = match protocol {
-        Protocol::Tcp => own
+        Protocol::Tcp => process
             .tcp()
             .into_iter()
-            .chain(own.tcp6())
+            .chain(process.tcp6())
             .flatten()
             .map(|row| (row.local_address, row.remote_address, row.inode, row.uid))
             .collect(),
-        Protocol::Udp => own
+        Protocol::Udp => process
             .udp()
             .into_iter()
-            .chain(own.udp6())
+            .chain(process.udp6())
             .flatten()
             .map(|row| (row.local_address, row.remote_address, row.inode, row.uid))
             .collect(),

@@ -7,6 +7,7 @@ use lab::network::Blackhole;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::sleep_until;
 
+use crate::support::gossip_cluster::{GossipCluster, control_plane_agent};
 use crate::support::raw_client::{
     RawClient, check_all_kept, check_connections, check_no_resets, connect_nine,
 };
@@ -290,16 +291,22 @@ async fn lost_etcd_resets_the_connections_that_offer_http_2_and_no_others() -> R
 
 /// The apiserver runs for a moment every 1.5 s, in which it answers all that has arrived.
 #[tokio::test]
-#[ignore = "takes 40 s"]
 async fn a_starved_apiserver_loses_its_http_2_connections_and_no_others() -> Result<()> {
-    let env = TestEnv::new().await?;
-    let (mut apiserver, agent) = start_before_fallback(&env).await?;
+    let GossipCluster {
+        env,
+        mut apiserver,
+        control_plane: _control_plane,
+        worker: agent,
+    } = GossipCluster::start().await?;
     let mut like_exec = [RawClient::connect(&env, &agent).await?];
     let mut http2 = env.client(&agent, "/")?.offering_http2().connect().await?;
-    let _other = start_fallback(&env, &agent).await?;
-    // Clients fail over from a starved apiserver only if another has been healthy for 30 s (see
-    // docs/reference/FAILOVER.md).
-    sleep(secs(30)).await;
+    let _other = env.start_apiserver(12).await?;
+    let _its_agent = control_plane_agent(&env, "second", 43, 12).start().await?;
+    // The apiserver first works, so that its use of CPU can fall.
+    keep_busy(&env.client_of(env.endpoint(11), "/")?, secs(15)).await?;
+    agent
+        .wait_for_state(env.endpoint(12), "ready", START_TIMEOUT)
+        .await?;
     let (mut rest, deadline) = (Vec::new(), Instant::now() + allowed(secs(10)));
     let end = loop {
         apiserver.suspend()?;

@@ -45,6 +45,11 @@ impl GossipCluster {
     pub(crate) async fn start_in(env: TestEnv) -> Result<GossipCluster> {
         env.create_keyring()?;
         let apiserver = env.start_apiserver(11).await?;
+        GossipCluster::around(env, apiserver).await
+    }
+
+    /// Starts the agents for a running apiserver, and an existing keyring.
+    pub(crate) async fn around(env: TestEnv, apiserver: Process) -> Result<GossipCluster> {
         let control_plane = control_plane_agent(&env, "first", CONTROL_PLANE, 11)
             .start_ready(&[11])
             .await?;

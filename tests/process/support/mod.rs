@@ -188,6 +188,16 @@ pub(crate) async fn connect_many(
     Ok(streams)
 }
 
+/// Lets an apiserver work for so long, so that it has a load of CPU.
+pub(crate) async fn keep_busy(client: &lab::client::Client, time: Duration) -> Result<()> {
+    let end = Instant::now() + time;
+    while Instant::now() < end {
+        client.get(TIMEOUT).await?;
+        sleep(millis(10)).await;
+    }
+    Ok(())
+}
+
 /// Runs a subcommand of prismesh. Returns whether it succeeded, and its output.
 pub(crate) fn run_prismesh(args: &[&str]) -> Result<(bool, String)> {
     let output = lab::process::command(lab::programs::prismesh()?)

@@ -98,6 +98,11 @@ spec:
             - {name: root-service, mountPath: /var/lib/prismesh-root}
             - {name: state, mountPath: /var/lib/prismesh}
             - {name: token, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
+            {{- if eq $role "control-plane" }}
+            # To measure the apiserver's CPU. Unlike hostPID, these show nothing to the agent.
+            - {name: proc, mountPath: /host/proc, readOnly: true}
+            - {name: cgroups, mountPath: /host/cgroup, readOnly: true}
+            {{- end }}
             {{- if $.Values.hostsFallback }}
             - {name: hosts, mountPath: /etc/hosts}
             {{- end }}
@@ -138,6 +143,12 @@ spec:
       volumes:
         - name: config
           configMap: {name: {{ $.Release.Name }}}
+        {{- if eq $role "control-plane" }}
+        - name: proc
+          hostPath: {path: /proc, type: Directory}
+        - name: cgroups
+          hostPath: {path: /sys/fs/cgroup, type: Directory}
+        {{- end }}
         {{- if $.Values.hostsFallback }}
         - name: hosts
           hostPath: {path: /etc/hosts, type: File}

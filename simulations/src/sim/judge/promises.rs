@@ -18,14 +18,12 @@ const DRAIN_TIME: Ms = 60_000;
 /// Promise 3: after an apiserver has closed its port, a request may wait this long for a webhook.
 const WEBHOOK_TIMEOUT: Ms = 10_000;
 /// The longest time that a check looks back. Promise 2 requires failover from a starved apiserver
-/// only if it was healthy for this long before, and another still is.
+/// only if its node has measured it for this long.
 const MEMORY: Ms = 30_000;
 /// Promise 2: a failover target still counts as healthy if its faults total at most this many ms.
 const NEGLIGIBLE_FAULT: Ms = 500;
-/// Promise 2 does not cover starvation for `LONGER_PATH_TIME` after the node's round trip has risen
-/// by this many ms.
-const LONGER_PATH: u32 = 100;
-const LONGER_PATH_TIME: Ms = 120_000;
+/// Promise 2: clients are not sent back to an apiserver that was slow within this time.
+const NO_RETURN_TIME: Ms = 300_000;
 /// Promise 3: a fault that lasts at most this long must not cause a connection reset.
 const SHORT_FAULT: Ms = 3_000;
 /// Promise 3: the same for a connection without HTTP/2. The promise is 30 s, of which the first
@@ -94,8 +92,8 @@ pub(super) fn connects(record: &Record<'_>, connection: &Connection, verdict: &m
 /// |---|---|
 /// | hangs | its port is still open. Otherwise [`stale_watch_ends`] applies |
 /// | loses its machine or its network | it did not already drop new connections, and the machine stays off for that time |
-/// | loses its own way to etcd | gossip works, and it was not already slow. In a shutdown, its port stays open and its node's agent runs for that time |
-/// | starves | it and another apiserver were almost faultless for `MEMORY`, and the node's own round trip has not just risen |
+/// | loses its own way to etcd | gossip works. In a shutdown, its port stays open and its node's agent runs for that time |
+/// | starves | gossip has worked for `MEMORY`, it has run for that time, and the other has not been slow for `NO_RETURN_TIME` |
 ///
 /// The lease must survive too, if this is the only fault. That needs apiservers that can accept one
 /// new connection for each watch that was reset, in the time that the leader has left.
@@ -128,24 +126,17 @@ pub(super) fn leader_fails_over(
             continue;
         }
         let is_fed = |state: &State| Condition::of(state, node, apiserver) != Condition::Starved;
-        let since = if history.throughout(began, deadline, is_fed) {
-            began
-        } else {
+        let starves = !history.throughout(began, deadline, is_fed);
+        let since = if starves {
             began.saturating_sub(MEMORY)
+        } else {
+            began
         };
         let stays = |other: MachineId, condition: Condition, from: Ms, to: Ms| {
             let differs = |state: &State| Condition::of(state, node, other) != condition;
             history.time_with(from, to, differs) <= NEGLIGIBLE_FAULT
         };
-        // Nodes leave in turn an apiserver that was already slow.
-        let is_slow = |state: &State| {
-            let condition = Condition::of(state, node, apiserver);
-            matches!(condition, Condition::Starved | Condition::Impaired)
-        };
-        let was_slow = Condition::of(state, node, apiserver) == Condition::WithoutEtcd
-            && history.time_with(began.saturating_sub(FAILOVER_TIME), began, is_slow) > SHORT_FAULT;
-        let looks_gradual = since < began && has_longer_path(record, node, apiserver, began);
-        if was_slow || looks_gradual || !stays(apiserver, Condition::Healthy, since, began) {
+        if starves && !record.has_figures(node, apiserver, since, deadline) {
             continue;
         }
         let mut others = record
@@ -154,7 +145,14 @@ pub(super) fn leader_fails_over(
             .copied()
             .filter(|other| *other != apiserver);
         let is_better = |other| {
-            stays(other, Condition::Healthy, since, deadline) && record.can_know(node, other, since)
+            let is_slow = |state: &State| {
+                let condition = Condition::of(state, node, other);
+                matches!(condition, Condition::Starved | Condition::Impaired)
+            };
+            let recently = began.saturating_sub(NO_RETURN_TIME);
+            stays(other, Condition::Healthy, began, deadline)
+                && record.can_know(node, other, since)
+                && (!starves || history.time_with(recently, began, is_slow) <= SHORT_FAULT)
         };
         if !record.has_agent(node, since, last) || !others.clone().any(is_better) {
             continue;
@@ -242,22 +240,6 @@ pub(super) fn stale_watch_ends(
         let (began, lasted) = (seconds(began), seconds(ended - began));
         format!("a watch from {node} to {apiserver} was stale from {began}, for {lasted}")
     });
-}
-
-/// Whether the node's round trip to the apiserver has risen considerably shortly before `at`.
-fn has_longer_path(record: &Record<'_>, node: MachineId, apiserver: MachineId, at: Ms) -> bool {
-    let spans = record
-        .history
-        .spans(at.saturating_sub(LONGER_PATH_TIME), at);
-    let mut lowest = u32::MAX;
-    for (.., state) in spans {
-        let delay = state.round_trip(node, apiserver, Traffic::Api).delay;
-        if delay.saturating_sub(lowest) >= LONGER_PATH {
-            return true;
-        }
-        lowest = lowest.min(delay);
-    }
-    false
 }
 
 /// Checks promise 3: a connection is cut only if its apiserver has crashed, or has been in trouble for

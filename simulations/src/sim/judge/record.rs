@@ -229,6 +229,20 @@ impl Record<'_> {
         })
     }
 
+    /// Whether the apiserver has served in all this time, and the node has got the figures of its CPU.
+    pub(super) fn has_figures(
+        &self,
+        node: MachineId,
+        apiserver: MachineId,
+        from: Ms,
+        to: Ms,
+    ) -> bool {
+        self.history.throughout(from, to, |state| {
+            gossips(state, node, apiserver)
+                && Condition::of(state, node, apiserver) != Condition::Dead
+        })
+    }
+
     /// Whether the node can find this apiserver without its saved state, and without hearing of it
     /// from another node. That is so if the apiserver is the node's own, is listed in the Service
     /// `kubernetes`, or runs on a reachable seed peer.

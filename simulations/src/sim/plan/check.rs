@@ -264,7 +264,8 @@ impl Fault {
     /// Whether both faults change the same state of a process. Lists each pair in one order only.
     fn conflicts_with(&self, other: &Fault) -> bool {
         use Fault::{
-            AgentFrozen, AgentKilled, AgentStopped, Apiserver, Balancer, PowerOff, Shutdown,
+            AgentFrozen, AgentKilled, AgentStopped, Apiserver, Balancer, HeavyClient, PowerOff,
+            Shutdown,
         };
         match (self, other) {
             // A server outside the cluster does not take part in a shutdown.
@@ -278,7 +279,8 @@ impl Fault {
                 AgentKilled { .. } | AgentFrozen { .. },
                 AgentKilled { .. } | AgentFrozen { .. } | AgentStopped { .. } | PowerOff { .. },
             )
-            | (AgentStopped { .. }, AgentStopped { .. }) => true,
+            | (AgentStopped { .. }, AgentStopped { .. })
+            | (HeavyClient { .. }, HeavyClient { .. }) => true,
             _ => false,
         }
     }

@@ -275,6 +275,12 @@ pub(crate) enum Fault {
         of: Names,
         ms: u16,
     },
+    /// A client on each of these nodes causes this percentage of an even share of the work in addition,
+    /// on whichever apiserver it uses.
+    HeavyClient {
+        of: Names,
+        percent: u32,
+    },
 }
 
 /// Names of machines. A `*` at the end matches any rest, `balancer` is the load balancer, and
@@ -401,7 +407,8 @@ impl Plan {
             | Fault::Partition { of, .. }
             | Fault::DropFlows { of }
             | Fault::Loss { of, .. }
-            | Fault::Latency { of, .. } => self.cluster.machines(of),
+            | Fault::Latency { of, .. }
+            | Fault::HeavyClient { of, .. } => self.cluster.machines(of),
         }
     }
 }

@@ -48,6 +48,12 @@ impl fmt::Display for Fault {
                 write!(f, "{percent}% of the packets of {of} are lost")
             }
             Fault::Latency { of, ms } => write!(f, "the packets of {of} take {ms} ms longer"),
+            Fault::HeavyClient { of, percent } => {
+                write!(
+                    f,
+                    "a client on {of} adds {percent}% of an even share of the work"
+                )
+            }
         }
     }
 }

@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::sim::model::mutator::Mutator;
 use crate::sim::model::programs::prober::SimProber;
-use crate::sim::model::programs::root_service;
+use crate::sim::model::programs::{cpu_sampler, root_service};
 use crate::sim::model::state::{PROXY, ProcessState, RunId};
 use crate::sim::model::world::Gate;
 use crate::sim::model::world::host::Host;
@@ -122,6 +122,9 @@ impl Service {
         })?;
         if let Some(handover) = handover {
             agent.take_over(handover).await;
+        }
+        if agent.config().local_apiserver.is_some() {
+            tokio::spawn(cpu_sampler::sample(host.clone(), agent.cpu_sink()));
         }
         if agent.config().steer_pods.is_some() {
             tokio::spawn(root_service::serve(host, agent.pod_orders()));

@@ -78,6 +78,10 @@ pub(super) fn apply(cluster: &LiveCluster, plan: &Plan, id: usize, begins: bool)
         Fault::DropFlows { .. } => impair(None, None, Impairment::DropFlows(sim.now())),
         Fault::Loss { share, .. } => impair(None, None, Impairment::Loss(*share)),
         Fault::Latency { ms, .. } => impair(None, None, Impairment::Delay((*ms).into())),
+        Fault::HeavyClient { percent, .. } => {
+            let percent = if begins { *percent } else { 0 };
+            sim.core().set_heavy_clients(&machines, percent);
+        }
     }
     Ok(())
 }

@@ -249,6 +249,7 @@ fn apiservers(
             since_s: now.since(since).as_secs(),
             connections,
             share: (100 * connections + total / 2) / total.max(1),
+            cpu: column.best.and_then(|explanation| explanation.cpu),
         }
     };
     columns.iter().enumerate().map(describe).collect()

@@ -18,7 +18,7 @@ mod node;
 const POD: &str = "cni-1";
 
 /// Checks that the watches of a pod and of the node fail over from the first apiserver. After
-/// waiting for `lead_time`, it calls `begin` to start the fault, and keeps the returned value until the
+/// keeping that busy for `lead_time`, it calls `begin` to start the fault, and keeps the returned value until the
 /// end.
 async fn check_fault<T>(
     network: Network,
@@ -40,7 +40,7 @@ async fn check_fault<T>(
         start_watch(&host.with_addr(first)).await?,
     ];
 
-    sleep(lead_time).await;
+    keep_busy(&host.with_addr(first), lead_time).await?;
     let began = Instant::now();
     let _fault = begin(&mut node)?;
     for watcher in &moving {
@@ -91,11 +91,10 @@ fn a_pod_leaves_a_machine_without_power() -> Result<()> {
     }))
 }
 
-/// The fault begins after 30 s, because clients fail over from a starved apiserver only if another
-/// has been healthy for that long (see docs/reference/FAILOVER.md).
+/// The apiserver first works, so that its use of CPU can fall. A busy machine has no spare CPU to offer.
 #[test]
 fn a_pod_with_ipv6_leaves_a_starved_apiserver() -> Result<()> {
-    in_namespace_as_root(check_fault(Network::RoutedIpv6, secs(30), |node| {
+    in_namespace_as_root(check_fault(Network::RoutedIpv6, secs(15), |node| {
         Starvation::start(&node.apiservers[0], millis(5), millis(1_500))
     }))
 }

@@ -66,7 +66,7 @@ pub(super) struct Node {
     pub(super) apiservers: Vec<Process>,
     pub(super) settings: AgentBuilder,
     pub(super) etc: Etc,
-    /// The agents of the first and the third apiserver, which gossip their readiness.
+    /// The agents of the first and the third apiserver, which gossip their readiness and CPU.
     _control_plane_members: Vec<Agent>,
 }
 
@@ -136,7 +136,7 @@ impl Node {
             let control_plane = control_plane
                 .flag("--apiserver", apiserver.to_string())
                 .flag("--local-apiserver", apiserver.to_string());
-            control_plane_members.push(with_own_user(&env, control_plane)?.start().await?);
+            control_plane_members.push(control_plane.start().await?);
         }
         let etc = Etc::mount(env.dir())?;
         shell("mount -t tmpfs -o mode=755 none /var/lib; mkdir /etc/prismesh")?;

@@ -7,6 +7,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _};
 use super::wire;
 
 pub(crate) mod client;
+pub(crate) mod cpu_sampler;
 pub(crate) mod load_balancer;
 pub(crate) mod prober;
 pub(crate) mod root_service;

@@ -3,7 +3,7 @@
 //! They have no tasks: arriving data and queued events drive them, under the world's lock. When a
 //! hang ends, the apiserver handles the requests that arrived meanwhile, as a paused process would.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use rand::RngExt;
@@ -12,7 +12,7 @@ use super::etcd_checks::{EtcdChecks, Readyz};
 use super::load::{HANDSHAKE_WORK, Load, PING_DELAY_PERCENT, REQUEST_WORK};
 use super::tcp::Piece;
 use super::{Core, WorldEvent};
-use crate::sim::model::log::Checks;
+use crate::sim::model::log::{Checks, ClientKind};
 use crate::sim::model::mutator::Mutator;
 use crate::sim::model::state::{ConnId, MachineId, Mode, Ms, Phase, Server, State};
 use crate::sim::model::wire::{self, Frame, Sender, ServerIdentity, Verb};
@@ -38,6 +38,8 @@ pub(crate) struct Apiservers {
     /// One apiserver's even share of the work of all clients. It is the same with and without
     /// prismesh, so that both runs have the same hardware.
     even_share: f64,
+    /// The additional work in each second that the kubelets of these nodes cause.
+    heavy: BTreeMap<MachineId, f64>,
 }
 
 #[derive(Debug)]
@@ -52,6 +54,8 @@ struct ServedConnection {
     /// The server has sent its handshake.
     has_spoken: bool,
     has_watch: bool,
+    /// What its watches and requests add to the apiserver's load in each second.
+    work: f64,
     /// The number of its watches that are not quiet.
     busy_watches: u16,
     /// When the connection was accepted, or had its last request.
@@ -80,6 +84,7 @@ impl Core {
             sender: None,
             has_spoken: false,
             has_watch: false,
+            work: 0.0,
             busy_watches: 0,
             used: self.now,
         };
@@ -95,8 +100,44 @@ impl Core {
             && served.has_watch
         {
             let now = self.now;
-            self.load(served.server).remove_watcher(now);
+            self.load(served.server).remove_client(now, served.work);
         }
+    }
+
+    /// Lets the kubelets of these nodes cause this percentage of an even share in addition.
+    pub(crate) fn set_heavy_clients(&mut self, nodes: &BTreeSet<MachineId>, percent: u32) {
+        let work = self.apiservers.even_share * f64::from(percent) / 100.0;
+        let heavy = nodes.iter().map(|node| (*node, work));
+        self.apiservers.heavy.extend(heavy);
+        for conn in Vec::from_iter(self.apiservers.served.keys().copied()) {
+            self.update_work(conn);
+        }
+    }
+
+    fn update_work(&mut self, conn: ConnId) {
+        let Some(served) = self.apiservers.served.get_mut(&conn) else {
+            return;
+        };
+        let (true, Some(Sender::Client(index))) = (served.has_watch, served.sender) else {
+            return;
+        };
+        let client = &self.log.clients[self.log.connections[index].client];
+        let heavy = self.apiservers.heavy.get(&client.node);
+        let work = 1.0
+            + heavy
+                .filter(|_| client.kind == ClientKind::Kubelet)
+                .unwrap_or(&0.0);
+        let before = std::mem::replace(&mut served.work, work);
+        let load = self.apiservers.loads.entry(served.server).or_default();
+        load.add_client(self.now, work - before);
+    }
+
+    /// The seconds of CPU that an apiserver has needed so far, and the cores that it may use. An even
+    /// share of the clients' work takes one core.
+    pub(crate) fn apiserver_cpu(&mut self, server: SocketAddr) -> (f64, Option<f64>) {
+        let (now, core) = (self.now, self.apiservers.even_share);
+        let (done, capacity) = self.load(server).done_and_capacity(now);
+        (done / core, capacity.map(|capacity| capacity / core))
     }
 
     fn load(&mut self, server: SocketAddr) -> &mut Load {
@@ -202,8 +243,9 @@ impl Core {
         if frame.verb == Verb::Watch {
             served.has_watch = true;
             served.busy_watches = frame.status;
-            self.load(addr).add_watcher(now);
-        } else if frame.verb == Verb::Get {
+            self.update_work(conn);
+        }
+        if matches!(frame.verb, Verb::Watch | Verb::Get) {
             self.load(addr).add_work(now, REQUEST_WORK);
         }
         if let (Some(Sender::Agent(node)), Verb::Ping) = (sender, frame.verb) {

@@ -17,7 +17,10 @@ pub(super) const PING_DELAY_PERCENT: Ms = 40;
 
 #[derive(Debug, Default)]
 pub(super) struct Load {
-    watchers: usize,
+    /// The work that the connected clients cause in each second.
+    steady_work: f64,
+    /// All work that the apiserver has done, as of `updated`.
+    done: f64,
     /// The work that the apiserver can do in a second; [`None`] if it is unlimited.
     capacity: Option<f64>,
     /// The time in seconds that the waiting work will take, as of `updated`.
@@ -39,19 +42,29 @@ impl Load {
 
     pub(super) fn add_work(&mut self, now: Ms, work: f64) {
         self.advance(now);
-        self.backlog += self.capacity.map_or(0.0, |capacity| work / capacity);
+        match self.capacity {
+            Some(capacity) => self.backlog += work / capacity,
+            None => self.done += work,
+        }
     }
 
-    pub(super) fn add_watcher(&mut self, now: Ms) {
-        self.add_work(now, REQUEST_WORK);
-        self.watchers += 1;
+    /// `work` is what the client causes in each second.
+    pub(super) fn add_client(&mut self, now: Ms, work: f64) {
+        self.advance(now);
+        self.steady_work += work;
     }
 
     /// The apiserver cancels the waiting requests of a client that has left.
-    pub(super) fn remove_watcher(&mut self, now: Ms) {
+    pub(super) fn remove_client(&mut self, now: Ms, work: f64) {
         self.advance(now);
-        self.backlog -= self.backlog / self.watchers as f64;
-        self.watchers -= 1;
+        self.backlog -= self.backlog * (work / self.steady_work).min(1.0);
+        self.steady_work = (self.steady_work - work).max(0.0);
+    }
+
+    /// The work that the apiserver has done so far, and that it can do in a second.
+    pub(super) fn done_and_capacity(&mut self, now: Ms) -> (f64, Option<f64>) {
+        self.advance(now);
+        (self.done, self.capacity)
     }
 
     /// The time for which a new request waits, in ms.
@@ -67,9 +80,14 @@ impl Load {
 
     fn advance(&mut self, now: Ms) {
         let seconds = (now - std::mem::replace(&mut self.updated, now)) as f64 / 1e3;
-        self.backlog = self.capacity.map_or(0.0, |capacity| {
-            let excess = self.watchers as f64 / capacity - 1.0;
-            (self.backlog + excess * seconds).clamp(0.0, MAX_BACKLOG)
-        });
+        let arrived = self.steady_work * seconds;
+        let Some(capacity) = self.capacity else {
+            self.done += arrived;
+            self.backlog = 0.0;
+            return;
+        };
+        let waiting = self.backlog + arrived / capacity;
+        self.done += capacity * waiting.min(seconds);
+        self.backlog = (waiting - seconds).clamp(0.0, MAX_BACKLOG);
     }
 }

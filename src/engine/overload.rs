@@ -1,0 +1,177 @@
+//! Tells a starved apiserver, whose clients should leave at once, from an overloaded one, whose
+//! clients would overload the next. Pings look the same in both, so this reads the [`Cpu`] figures
+//! that the control-plane nodes gossip.
+//!
+//! A *target* is another apiserver that is ready and on time.
+//!
+//! | the slow apiserver | its clients | go to |
+//! |---|---|---|
+//! | gets less than half of its load | all leave at once. Its leaders are lost for certain, so this needs no room | any target |
+//! | had spare CPU, and its node has fallen silent while a target's has not | the same, because that node's agent starves too | any target |
+//! | has a load that fits into the spare CPU of a target | all leave at once | the targets into which it fits. One client may cause the whole load, so their sum does not count |
+//! | none of these, and a target has a margin of spare CPU | leave in turn, node by node, until it is on time or the margins are gone. The more room there is, the faster they leave | the targets with a margin |
+//! | none of these | stay, as behind a load balancer | |
+//!
+//! A target without figures has no room, but is not avoided if another has.
+//!
+//! The first three rows are *starvation*. A node looks for it before any node may evict, and keeps
+//! that verdict while the pings are late. So the handshakes of the first clients to leave cannot strand
+//! the others.
+//!
+//! An overload also delays `/readyz`, fails the etcd check, and causes retransmissions. So on a
+//! saturated apiserver, these *symptoms* need the same room, until they have lasted for 20 s.
+//!
+//! A cause may follow its clients, as a heavy client does. So an apiserver that this node has left as
+//! slow is no target for five minutes. The exception is one whose use had fallen, if the clients now
+//! saturate another: the cause has not followed them, and they lack the CPU that they have left behind.
+//!
+//! docs/design/decisions/0026-gossip-cpu.md has the alternatives.
+
+use std::time::Duration;
+
+use super::assessment::{Assessment, Standing};
+use super::cpu::Cpu;
+use super::endpoint::{Endpoint, HealthState};
+use super::event::StayReason;
+use super::ping_history::FAULT_INTERVALS;
+use super::pinger::OVERLOAD_INTERVALS;
+
+/// In turns, the nodes would fill the targets' spare CPU in this many seconds. The figures show the effect
+/// of a turn in about half that time.
+const FILLING_SECONDS: f64 = 10.0;
+/// A node looks for starvation from this many late intervals on, which is before any node evicts.
+const EARLY_INTERVALS: u32 = FAULT_INTERVALS - 2;
+/// The control-plane nodes push their figures while so many of the last ten intervals were delayed.
+const ALARM_INTERVALS: u32 = 2;
+/// Pushed figures are younger than this.
+const FRESH_TIME: Duration = Duration::from_secs(3);
+/// A node has fallen silent if its figures are this much older than those of a target.
+const SILENCE_TIME: Duration = Duration::from_secs(4);
+const SYMPTOM_TIME: Duration = Duration::from_secs(20);
+const NO_RETURN_TIME: Duration = Duration::from_mins(5);
+
+/// Whether the nodes may soon have to decide about an apiserver, so that they need fresh figures.
+pub(super) fn needs_fresh_figures(all: &[Assessment]) -> bool {
+    all.iter().any(|endpoint| {
+        let (pings, strain) = (&endpoint.pings, &endpoint.strain);
+        let is_slowing = pings.delayed_of_last(2 * FAULT_INTERVALS) >= ALARM_INTERVALS
+            && pings.unanswered() <= OVERLOAD_INTERVALS;
+        let may_be_overloaded = strain.is_saturated()
+            && (endpoint.state == HealthState::NotReady || !strain.symptom_time.is_zero());
+        !endpoint.is_load_balancer() && (is_slowing || may_be_overloaded)
+    })
+}
+
+/// Whether a failing `/readyz` or packet loss may be only a symptom of the apiserver's own load.
+pub(super) fn explains_symptoms(endpoint: &Assessment) -> bool {
+    endpoint.strain.is_saturated() && endpoint.strain.symptom_time < SYMPTOM_TIME
+}
+
+/// How the clients of a slow apiserver may leave it.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Exit {
+    pub(super) pace: Pace,
+    /// The apiservers that are ready and on time, and must not get these clients.
+    pub(super) avoided: Vec<Endpoint>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Pace {
+    /// The apiserver is starved, so all nodes leave now.
+    Together,
+    /// This share of the nodes leaves in each second.
+    InTurn(f64),
+}
+
+/// Finds room for the clients of `slow` among `references`, which are ready and on time.
+pub(super) fn find_exit(slow: &Assessment, references: &[&Assessment]) -> Result<Exit, StayReason> {
+    let mut targets = references.to_vec();
+    targets.retain(|target| !would_return(slow, target));
+    let figures = || targets.iter().filter_map(|target| target.strain.cpu);
+    let exit = |pace, has_room: &dyn Fn(Cpu) -> bool| {
+        let is_avoided = |other: &&&Assessment| {
+            would_return(slow, other) || !other.strain.cpu.is_none_or(has_room)
+        };
+        let avoided = references.iter().filter(is_avoided);
+        let avoided = avoided.map(|other| other.endpoint).collect();
+        Ok(Exit { pace, avoided })
+    };
+    let cpu = slow.strain.cpu;
+    let fits = |target: Cpu| cpu.is_some_and(|cpu| target.can_replace(cpu));
+
+    if references.is_empty() {
+        Err(StayReason::NoTarget)
+    } else if targets.is_empty() {
+        Err(StayReason::WouldReturn)
+    } else if figures().any(fits) {
+        exit(Pace::Together, &fits)
+    } else if slow.strain.is_starved
+        || cpu.is_some_and(Cpu::has_fallen)
+        || is_silent(slow, &targets)
+    {
+        exit(Pace::Together, &|_| true)
+    } else if figures().any(Cpu::has_margin) {
+        let with_margin = || figures().filter(|target| target.has_margin());
+        let spare: f64 = with_margin().map(|target| f64::from(target.spare)).sum();
+        // Without figures, the slow apiserver is taken for one of the targets' size.
+        let size = with_margin().map(Cpu::capacity).max().unwrap_or_default();
+        let load = cpu.map_or(size, |cpu| cpu.load).max(1);
+        let share = spare / f64::from(load) / FILLING_SECONDS;
+        exit(Pace::InTurn(share), &Cpu::has_margin)
+    } else if figures().next().is_some() {
+        Err(StayReason::NoRoom)
+    } else {
+        Err(StayReason::NoFigures)
+    }
+}
+
+/// Whether a verdict of starvation would rest on figures from this fault. Older ones may be from before
+/// an overload, and count only if no others come in time.
+pub(super) fn is_verdict_due(slow: &Assessment) -> bool {
+    let pings = &slow.pings;
+    let is_early = pings.late_of_last(2 * FAULT_INTERVALS) >= EARLY_INTERVALS
+        && slow.strain.cpu_age < FRESH_TIME;
+    pings.is_late_now() && (pings.is_slow() || is_early)
+}
+
+fn is_silent(slow: &Assessment, targets: &[&Assessment]) -> bool {
+    let is_heard = |target: &&Assessment| {
+        target.strain.cpu.is_some() && target.strain.cpu_age + SILENCE_TIME <= slow.strain.cpu_age
+    };
+    slow.strain.cpu.is_some_and(|cpu| !cpu.is_saturated()) && targets.iter().any(is_heard)
+}
+
+fn would_return(slow: &Assessment, target: &Assessment) -> bool {
+    target.strain.departure.is_some_and(|departure| {
+        departure.ago < NO_RETURN_TIME && !(departure.had_fallen && slow.strain.is_saturated())
+    })
+}
+
+/// How the overload changes the ranking of `endpoint` for new connections.
+pub(super) fn standing(endpoint: &Assessment, all: &[Assessment]) -> Standing {
+    if endpoint.strain.is_avoided {
+        return Standing::Avoided;
+    }
+    let mut others = all
+        .iter()
+        .filter(|other| other.endpoint != endpoint.endpoint);
+    let Some(cpu) = endpoint.strain.cpu else {
+        return Standing::Usual;
+    };
+    let still_answers = endpoint.pings.unanswered() < FAULT_INTERVALS
+        && !endpoint.pings.is_unreachable()
+        && !endpoint.has_failed_connection;
+    let may_have_room = |other: &Assessment| {
+        let has_room = |figures: Cpu| figures.has_margin() || figures.can_replace(cpu);
+        other.is_reference(false) && other.strain.cpu.is_none_or(has_room)
+    };
+    if explains_symptoms(endpoint)
+        && still_answers
+        && !endpoint.strain.is_starved
+        && !others.any(may_have_room)
+    {
+        Standing::KeepsClients
+    } else {
+        Standing::Usual
+    }
+}

@@ -1,0 +1,252 @@
+//! Tests how the figures of the apiservers' CPU decide whether clients leave a slow apiserver.
+
+use super::evictions::FAILOVER_TIME;
+use super::*;
+
+/// The used, needed and spare CPU of an apiserver.
+type Figures = Option<[u32; 3]>;
+
+const IDLE: Figures = Some([100, 100, 3_900]);
+const HALF_FULL: Figures = Some([500, 500, 500]);
+const FULL: Figures = Some([1_000, 1_000, 0]);
+const FALLEN: Figures = Some([100, 900, 0]);
+const LATE: Server = Server::Slow(Duration::from_millis(900));
+
+/// A worker beside three healthy apiservers, which push these figures.
+fn node_with(seed: u64, figures: [Figures; 3]) -> Harness {
+    let mut node = Harness::with_seed(&[1, 2, 3], seed);
+    play(&mut node, figures, 32);
+    node
+}
+
+fn play(node: &mut Harness, figures: [Figures; 3], seconds: u64) {
+    for _ in 0..seconds {
+        for (number, figures) in (1..).zip(figures) {
+            figures.inspect(|figures| node.push_cpu(number, *figures));
+        }
+        node.run_for(secs(1));
+    }
+}
+
+/// For each of so many nodes, the time until it leaves the first apiserver, which is late for a minute.
+fn times_until_eviction(
+    nodes: u64,
+    before: Server,
+    figures: [Figures; 3],
+) -> Vec<Option<Duration>> {
+    let time_of_node = |seed| {
+        let mut node = node_with(seed, figures);
+        node.set(1, before);
+        play(&mut node, figures, 15);
+        let began = node.now;
+        node.set(1, LATE);
+        while node.first_eviction().is_none() && node.now < began + secs(60) {
+            play(&mut node, figures, 1);
+        }
+        node.first_eviction().map(|(at, _)| at.since(began))
+    };
+    (0..nodes).map(time_of_node).collect()
+}
+
+fn is_in_time(time: &Option<Duration>) -> bool {
+    time.is_some_and(|time| time <= FAILOVER_TIME)
+}
+
+fn stays(node: &Harness) -> Vec<StayReason> {
+    let reasons = node.effects.iter().filter_map(|(_, effect)| match effect {
+        Effect::Notice(Notice::ClientsStay { reason, .. }) => Some(*reason),
+        _ => None,
+    });
+    reasons.collect()
+}
+
+fn has_left(node: &Harness, number: u8) -> bool {
+    node.count(|effect| matches!(effect, Effect::Reset(from, _) if *from == apiserver(number))) > 0
+}
+
+#[test]
+fn all_nodes_leave_a_starved_apiserver_at_once_whether_or_not_it_was_slow_before() {
+    for before in [
+        Server::Status(200),
+        Server::Slow(Duration::from_millis(300)),
+    ] {
+        for figures in [
+            [FULL, IDLE, IDLE],
+            [FULL, IDLE, None],
+            [FALLEN, FULL, FULL],
+            [FALLEN, None, None],
+        ] {
+            let times = times_until_eviction(3, before, figures);
+            assert!(times.iter().all(is_in_time), "{figures:?}: {times:?}");
+        }
+    }
+}
+
+#[test]
+fn nodes_leave_an_overloaded_apiserver_in_turn() {
+    let times = times_until_eviction(20, Server::Status(200), [FULL, HALF_FULL, HALF_FULL]);
+    let early = times.iter().filter(|time| is_in_time(time)).count();
+    assert!(early <= times.len() / 2, "{times:?}");
+    assert!(times.iter().all(Option::is_some), "{times:?}");
+}
+
+#[test]
+fn without_room_or_figures_clients_stay_and_the_log_says_why_once() {
+    for (figures, reason) in [
+        ([FULL; 3], StayReason::NoRoom),
+        ([None, FULL, FULL], StayReason::NoRoom),
+        ([FULL, None, None], StayReason::NoFigures),
+        ([None; 3], StayReason::NoFigures),
+    ] {
+        let mut node = node_with(1, figures);
+        node.set(1, LATE);
+        play(&mut node, figures, 120);
+        assert_eq!((node.first_eviction(), stays(&node)), (None, vec![reason]));
+        assert!(node.engine.pod_orders.evicted.is_empty());
+    }
+}
+
+#[test]
+fn a_lack_of_spare_cpu_alone_resets_nothing() {
+    let mut node = node_with(1, [FULL, IDLE, IDLE]);
+    play(&mut node, [FULL, IDLE, IDLE], 120);
+    assert_eq!((node.first_eviction(), stays(&node)), (None, vec![]));
+}
+
+#[test]
+fn the_handshakes_of_the_first_nodes_do_not_strand_the_others() {
+    let mut node = node_with(1, [FULL, IDLE, IDLE]);
+    node.set(1, LATE);
+    play(&mut node, [FULL, IDLE, IDLE], 5);
+    assert_eq!(node.first_eviction(), None);
+    play(&mut node, [FULL; 3], 3);
+    assert!(has_left(&node, 1));
+}
+
+#[test]
+fn a_slow_apiserver_whose_node_falls_silent_is_starved_unless_it_was_saturated() {
+    for (last, leaves) in [(HALF_FULL, true), (FULL, false)] {
+        let mut node = node_with(1, [last, FULL, FULL]);
+        node.set(1, LATE);
+        play(&mut node, [None, FULL, FULL], FAILOVER_TIME.as_secs());
+        assert_eq!(has_left(&node, 1), leaves, "{last:?}");
+    }
+}
+
+#[test]
+fn a_slow_apiserver_keeps_its_figures_when_its_record_expires() {
+    let mut node = node_with(1, [FULL; 3]);
+    node.set(1, LATE);
+    play(&mut node, [FULL; 3], 10);
+    node.handle(Event::Records(Vec::new()));
+    play(&mut node, [None, FULL, FULL], 60);
+    assert_eq!(node.explanation(1).cpu.map(|cpu| cpu.load), Some(1.0));
+    node.set(1, Server::Status(200));
+    play(&mut node, [None, FULL, FULL], 15);
+    assert_eq!(node.explanation(1).cpu, None);
+}
+
+#[test]
+fn evicted_clients_and_pods_go_only_where_they_have_room() {
+    let mut node = node_with(1, [FULL, FULL, IDLE]);
+    node.set(1, LATE);
+    play(&mut node, [FULL, FULL, IDLE], FAILOVER_TIME.as_secs());
+    assert!(has_left(&node, 1));
+    assert!(node.routing().preferred().eq([apiserver(3)]));
+    let orders = &node.engine.pod_orders;
+    assert!(orders.evicted.contains_key(&apiserver(1)));
+    assert_eq!(orders.targets, [apiserver(3)].into());
+}
+
+#[test]
+fn a_cause_that_follows_its_clients_does_not_return_for_five_minutes() {
+    let mut node = node_with(1, [IDLE; 3]);
+    let mut carry_to = |number: u8, seconds| {
+        let mut figures = [IDLE; 3];
+        figures[usize::from(number) - 1] = FULL;
+        node.servers = [(apiserver(number), LATE)].into();
+        play(&mut node, figures, seconds);
+        (has_left(&node, number), stays(&node))
+    };
+    assert_eq!(carry_to(1, 15), (true, vec![]));
+    assert_eq!(carry_to(2, 15), (true, vec![]));
+    assert_eq!(carry_to(3, 270), (false, vec![StayReason::WouldReturn]));
+    assert!(carry_to(3, 30).0);
+}
+
+#[test]
+fn the_symptoms_of_an_overload_need_room_for_20_seconds() {
+    for symptom in [Server::WithoutEtcd, Server::Lossy] {
+        for (figures, waits) in [
+            ([FULL; 3], true),
+            ([FULL, IDLE, IDLE], false),
+            ([HALF_FULL, FULL, FULL], false),
+        ] {
+            let mut node = node_with(1, figures);
+            node.set(1, symptom);
+            if symptom == Server::WithoutEtcd {
+                node.announce(1, ApiserverState::WithoutEtcd);
+            }
+            play(&mut node, figures, FAILOVER_TIME.as_secs());
+            assert_eq!(has_left(&node, 1), !waits, "{symptom:?} {figures:?}");
+            play(&mut node, figures, 16);
+            assert!(has_left(&node, 1), "{symptom:?} {figures:?}");
+        }
+    }
+}
+
+#[test]
+fn death_needs_no_room() {
+    for fault in [Server::Hung, Server::Silent] {
+        let mut node = node_with(1, [FULL; 3]);
+        node.set(1, fault);
+        play(&mut node, [FULL; 3], FAILOVER_TIME.as_secs());
+        assert!(has_left(&node, 1), "{fault:?}");
+    }
+}
+
+#[test]
+fn new_connections_avoid_a_late_apiserver_only_if_another_has_room() {
+    for (others, keeps_its_share) in [(FULL, true), (HALF_FULL, false), (None, false)] {
+        let figures = [FULL, others, others];
+        let mut node = node_with(1, figures);
+        node.set(1, LATE);
+        for second in 0..20 {
+            play(&mut node, figures, 1);
+            let is_preferred = node.routing().preferred().any(|to| to == apiserver(1));
+            let mut upstreams = node.routing().upstreams.iter();
+            let is_never_replayed = upstreams
+                .any(|upstream| upstream.first_byte_timeout == policy::CLIENT_HANDSHAKE_TIMEOUT);
+            if keeps_its_share || second >= 10 {
+                let found = [is_preferred, is_never_replayed];
+                assert_eq!(found, [keeps_its_share; 2], "{others:?} after {second} s");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_node_pushes_its_figures_only_while_an_apiserver_is_slow() {
+    let mut node = Harness::new(&[1, 2]);
+    node.configure(Source::Local, &[1]);
+    let mut pushes_in_a_minute = |other| {
+        node.set(2, other);
+        node.effects.clear();
+        for second in 0..60 {
+            let used = Duration::from_millis(100 + 10 * second);
+            let (period, spare) = (secs(1), secs(1));
+            node.handle(Event::CpuSampled(CpuSample {
+                period,
+                used,
+                spare,
+            }));
+            node.run_for(secs(1));
+        }
+        node.count(|effect| *effect == Effect::PushRecord)
+    };
+    assert_eq!(pushes_in_a_minute(Server::Status(200)), 0);
+    assert!((28..=30).contains(&pushes_in_a_minute(LATE)));
+    // A hang that lasts must not keep the whole cluster at that pace.
+    pushes_in_a_minute(Server::Hung);
+    assert_eq!(pushes_in_a_minute(Server::Hung), 0);
+}
