@@ -24,7 +24,7 @@ pub(super) async fn run(
                 return pending().await;
             };
             sample_apiserver(proc, address, |sample| {
-                _ = samples.send_replace(Some(sample))
+                _ = samples.send_replace(Some(sample));
             })
             .await
         };
