@@ -18,6 +18,9 @@ const SAMPLE_LIFETIME: Duration = Duration::from_secs(4);
 /// With this percentage of its capacity spare, an apiserver can take the clients of a few nodes. With
 /// less, it is saturated.
 const MARGIN_PERCENT: u64 = 10;
+/// An apiserver that uses less than its limit divided by this is crowded out by other processes. Its own
+/// work also keeps etcd and the kernel busy, so it need not use most of the limit itself.
+const CROWDED_DIVISOR: u32 = 4;
 
 /// What the kernel has counted for this node's apiserver in one period.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,6 +29,8 @@ pub struct CpuSample {
     pub used: Duration,
     /// The idle time of the CPUs that the apiserver may use, capped by what its quotas have left.
     pub spare: Duration,
+    /// What it could get if no other process needed CPU.
+    pub limit: Duration,
 }
 
 /// What a control-plane node gossips about its apiserver's CPU, in thousandths of a core.
@@ -36,6 +41,8 @@ pub struct Cpu {
     pub load: u32,
     /// What it could get in addition.
     pub spare: u32,
+    /// What it could get if no other process needed CPU.
+    pub limit: u32,
     /// Changes with each sample, so that a receiver can tell steady figures from old ones.
     pub serial: u8,
 }
@@ -48,7 +55,7 @@ impl Cpu {
 
     /// Whether the apiserver's own work leaves it no spare CPU.
     pub(super) fn is_saturated(self) -> bool {
-        self.used > 0 && !self.has_margin() && !self.has_fallen()
+        self.used > self.limit / CROWDED_DIVISOR && !self.has_margin() && !self.has_fallen()
     }
 
     pub(super) fn has_margin(self) -> bool {
@@ -91,6 +98,7 @@ impl CpuMeter {
             used,
             load: used.max(self.mean(MEAN_TIME, |sample| sample.used)),
             spare: self.mean(RECENT_TIME, |sample| sample.spare),
+            limit: self.mean(RECENT_TIME, |sample| sample.limit),
             serial: self.serial,
         });
     }
@@ -137,6 +145,7 @@ mod tests {
                     period: CPU_SAMPLE_INTERVAL,
                     used: Duration::from_millis(used),
                     spare: Duration::from_millis(spare),
+                    limit: Duration::from_secs(2),
                 };
                 meter.add(now, sample);
             }

@@ -116,7 +116,7 @@ pub(super) fn decide(endpoint: &Assessment, all: &[Assessment], has_loss: bool) 
         false => FAULT_INTERVALS,
     };
     let references = Vec::from_iter(references(endpoint, all, has_loss, intervals));
-    let exit = overload::find_exit(endpoint, &references);
+    let exit = overload::find_exit(endpoint, &references, all);
     let pace = exit.as_ref().ok().map(|exit| exit.pace);
     let has_room = pace.is_some_and(|pace| pace == Pace::Together || strain.is_turn);
     let eviction = eviction(endpoint, all, has_loss, has_room);

@@ -6,8 +6,8 @@
 //!
 //! | the slow apiserver | its clients | go to |
 //! |---|---|---|
-//! | gets less than half of its load | all leave at once. Its leaders are lost for certain, so this needs no room | any target |
-//! | had spare CPU, and its node has fallen silent while a target's has not | the same, because that node's agent starves too | any target |
+//! | gets less than half of its load | all leave at once. Its leaders are lost for certain, so this needs no room | the targets with a margin of spare CPU, or else any |
+//! | was not saturated, and its node has fallen silent while a target's has not | the same, because that node's agent starves too | the same |
 //! | has a load that fits into the spare CPU of a target | all leave at once | the targets into which it fits. One client may cause the whole load, so their sum does not count |
 //! | none of these, and a target has a margin of spare CPU | leave in turn, node by node, until it is on time or the margins are gone. The more room there is, the faster they leave | the targets with a margin |
 //! | none of these | stay, as behind a load balancer | |
@@ -41,7 +41,8 @@ use super::pinger::OVERLOAD_INTERVALS;
 const FILLING_SECONDS: f64 = 10.0;
 /// A node looks for starvation from this many late intervals on, which is before any node evicts.
 const EARLY_INTERVALS: u32 = FAULT_INTERVALS - 2;
-/// The control-plane nodes push their figures while so many of the last ten intervals were delayed.
+/// The control-plane nodes push their figures while so many of the last ten intervals were delayed, if
+/// one was late or the apiserver is saturated.
 const ALARM_INTERVALS: u32 = 2;
 /// Pushed figures are younger than this.
 const FRESH_TIME: Duration = Duration::from_secs(3);
@@ -55,10 +56,10 @@ pub(super) fn needs_fresh_figures(all: &[Assessment]) -> bool {
     all.iter().any(|endpoint| {
         let (pings, strain) = (&endpoint.pings, &endpoint.strain);
         let is_slowing = pings.delayed_of_last(2 * FAULT_INTERVALS) >= ALARM_INTERVALS
+            && (pings.late_of_last(2 * FAULT_INTERVALS) > 0 || strain.is_saturated())
             && pings.unanswered() <= OVERLOAD_INTERVALS;
-        let may_be_overloaded = strain.is_saturated()
-            && (endpoint.state == HealthState::NotReady || !strain.symptom_time.is_zero());
-        !endpoint.is_load_balancer() && (is_slowing || may_be_overloaded)
+        let has_symptom = explains_symptoms(endpoint) && !strain.symptom_time.is_zero();
+        !endpoint.is_load_balancer() && (is_slowing || has_symptom)
     })
 }
 
@@ -71,7 +72,7 @@ pub(super) fn explains_symptoms(endpoint: &Assessment) -> bool {
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Exit {
     pub(super) pace: Pace,
-    /// The apiservers that are ready and on time, and must not get these clients.
+    /// The other apiservers that must not get these clients.
     pub(super) avoided: Vec<Endpoint>,
 }
 
@@ -83,19 +84,28 @@ pub(super) enum Pace {
     InTurn(f64),
 }
 
-/// Finds room for the clients of `slow` among `references`, which are ready and on time.
-pub(super) fn find_exit(slow: &Assessment, references: &[&Assessment]) -> Result<Exit, StayReason> {
+/// Finds room for the clients of `slow` among `references`: those of `all` that are ready and on time.
+pub(super) fn find_exit(
+    slow: &Assessment,
+    references: &[&Assessment],
+    all: &[Assessment],
+) -> Result<Exit, StayReason> {
     let mut targets = references.to_vec();
     targets.retain(|target| !would_return(slow, target));
     let figures = || targets.iter().filter_map(|target| target.strain.cpu);
     let exit = |pace, has_room: &dyn Fn(Cpu) -> bool| {
-        let is_avoided = |other: &&&Assessment| {
-            would_return(slow, other) || !other.strain.cpu.is_none_or(has_room)
+        let is_avoided = |other: &&Assessment| {
+            let is_target = targets
+                .iter()
+                .any(|target| target.endpoint == other.endpoint);
+            let is_another = other.endpoint != slow.endpoint && !other.is_load_balancer();
+            is_another && !(is_target && other.strain.cpu.is_none_or(has_room))
         };
-        let avoided = references.iter().filter(is_avoided);
+        let avoided = all.iter().filter(is_avoided);
         let avoided = avoided.map(|other| other.endpoint).collect();
         Ok(Exit { pace, avoided })
     };
+    let has_any_margin = figures().any(Cpu::has_margin);
     let cpu = slow.strain.cpu;
     let fits = |target: Cpu| cpu.is_some_and(|cpu| target.can_replace(cpu));
 
@@ -109,8 +119,10 @@ pub(super) fn find_exit(slow: &Assessment, references: &[&Assessment]) -> Result
         || cpu.is_some_and(Cpu::has_fallen)
         || is_silent(slow, &targets)
     {
-        exit(Pace::Together, &|_| true)
-    } else if figures().any(Cpu::has_margin) {
+        exit(Pace::Together, &|target| {
+            target.has_margin() || !has_any_margin
+        })
+    } else if has_any_margin {
         let with_margin = || figures().filter(|target| target.has_margin());
         let spare: f64 = with_margin().map(|target| f64::from(target.spare)).sum();
         // Without figures, the slow apiserver is taken for one of the targets' size.

@@ -157,7 +157,8 @@ impl Harness {
         self.handle(Event::Records(records));
     }
 
-    /// Simulates a control-plane node that pushes its apiserver's `[used, load, spare]` CPU.
+    /// Simulates a control-plane node that pushes its apiserver's `[used, load, spare]` CPU. Without other
+    /// processes, it would get at least one core.
     pub(crate) fn push_cpu(&mut self, number: u8, [used, load, spare]: [u32; 3]) {
         let is_its = |record: &MemberRecord| record.endpoints == [apiserver(number)];
         if !self.engine.inputs.records.iter().any(is_its) {
@@ -169,6 +170,7 @@ impl Harness {
                 used,
                 load,
                 spare,
+                limit: (used + spare).max(1_000),
                 serial: record.cpu.map_or(0, |cpu| cpu.serial.wrapping_add(1)),
             });
         }

@@ -10,6 +10,8 @@ const IDLE: Figures = Some([100, 100, 3_900]);
 const HALF_FULL: Figures = Some([500, 500, 500]);
 const FULL: Figures = Some([1_000, 1_000, 0]);
 const FALLEN: Figures = Some([100, 900, 0]);
+/// Other processes have long taken the CPU.
+const CROWDED: Figures = Some([50, 50, 0]);
 const LATE: Server = Server::Slow(Duration::from_millis(900));
 
 /// A worker beside three healthy apiservers, which push these figures.
@@ -125,7 +127,7 @@ fn the_handshakes_of_the_first_nodes_do_not_strand_the_others() {
 
 #[test]
 fn a_slow_apiserver_whose_node_falls_silent_is_starved_unless_it_was_saturated() {
-    for (last, leaves) in [(HALF_FULL, true), (FULL, false)] {
+    for (last, leaves) in [(HALF_FULL, true), (CROWDED, true), (FULL, false)] {
         let mut node = node_with(1, [last, FULL, FULL]);
         node.set(1, LATE);
         play(&mut node, [None, FULL, FULL], FAILOVER_TIME.as_secs());
@@ -148,14 +150,26 @@ fn a_slow_apiserver_keeps_its_figures_when_its_record_expires() {
 
 #[test]
 fn evicted_clients_and_pods_go_only_where_they_have_room() {
-    let mut node = node_with(1, [FULL, FULL, IDLE]);
-    node.set(1, LATE);
-    play(&mut node, [FULL, FULL, IDLE], FAILOVER_TIME.as_secs());
-    assert!(has_left(&node, 1));
-    assert!(node.routing().preferred().eq([apiserver(3)]));
-    let orders = &node.engine.pod_orders;
-    assert!(orders.evicted.contains_key(&apiserver(1)));
-    assert_eq!(orders.targets, [apiserver(3)].into());
+    for (figures, is_second_flaky) in [
+        ([FULL, FULL, IDLE], false),
+        ([FULL, FULL, IDLE], true),
+        ([FALLEN, FULL, HALF_FULL], false),
+    ] {
+        let mut node = node_with(1, figures);
+        node.set(1, LATE);
+        for second in 0..FAILOVER_TIME.as_secs() {
+            let is_late = is_second_flaky && [3, 4].contains(&second);
+            node.set(2, if is_late { LATE } else { Server::Status(200) });
+            play(&mut node, figures, 1);
+            if has_left(&node, 1) {
+                let preferred = Vec::from_iter(node.routing().preferred());
+                assert_eq!(preferred, [apiserver(3)], "{figures:?} {is_second_flaky}");
+            }
+        }
+        let orders = &node.engine.pod_orders;
+        assert!(orders.evicted.contains_key(&apiserver(1)));
+        assert_eq!(orders.targets, [apiserver(3)].into());
+    }
 }
 
 #[test]
@@ -181,6 +195,7 @@ fn the_symptoms_of_an_overload_need_room_for_20_seconds() {
             ([FULL; 3], true),
             ([FULL, IDLE, IDLE], false),
             ([HALF_FULL, FULL, FULL], false),
+            ([CROWDED; 3], false),
         ] {
             let mut node = node_with(1, figures);
             node.set(1, symptom);
@@ -229,24 +244,32 @@ fn new_connections_avoid_a_late_apiserver_only_if_another_has_room() {
 fn a_node_pushes_its_figures_only_while_an_apiserver_is_slow() {
     let mut node = Harness::new(&[1, 2]);
     node.configure(Source::Local, &[1]);
-    let mut pushes_in_a_minute = |other| {
+    let mut pushes_in_a_minute = |other, figures: Figures| {
         node.set(2, other);
+        if other == Server::WithoutEtcd {
+            node.announce(2, ApiserverState::WithoutEtcd);
+        }
         node.effects.clear();
         for second in 0..60 {
+            figures.inspect(|figures| node.push_cpu(2, *figures));
             let used = Duration::from_millis(100 + 10 * second);
             let (period, spare) = (secs(1), secs(1));
             node.handle(Event::CpuSampled(CpuSample {
                 period,
                 used,
                 spare,
+                limit: used + spare,
             }));
             node.run_for(secs(1));
         }
         node.count(|effect| *effect == Effect::PushRecord)
     };
-    assert_eq!(pushes_in_a_minute(Server::Status(200)), 0);
-    assert!((28..=30).contains(&pushes_in_a_minute(LATE)));
-    // A hang that lasts must not keep the whole cluster at that pace.
-    pushes_in_a_minute(Server::Hung);
-    assert_eq!(pushes_in_a_minute(Server::Hung), 0);
+    assert_eq!(pushes_in_a_minute(Server::Status(200), FULL), 0);
+    let delayed = Server::Slow(Duration::from_millis(150));
+    assert_eq!(pushes_in_a_minute(delayed, IDLE), 0);
+    assert!((28..=30).contains(&pushes_in_a_minute(LATE, FULL)));
+    // A hang that lasts must not keep the whole cluster at that pace, even after an overload.
+    pushes_in_a_minute(Server::WithoutEtcd, FULL);
+    pushes_in_a_minute(Server::Hung, None);
+    assert_eq!(pushes_in_a_minute(Server::Hung, None), 0);
 }

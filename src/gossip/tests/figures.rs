@@ -9,6 +9,7 @@ fn cpu(serial: u8) -> Cpu {
         used: load,
         load,
         spare: 16_000 - load,
+        limit: 16_000,
         serial,
     }
 }

@@ -141,6 +141,7 @@ fn the_largest_update_is_valid_and_fits_into_a_datagram() {
         used: u32::MAX,
         load: u32::MAX,
         spare: u32::MAX,
+        limit: u32::MAX,
         serial: u8::MAX,
     });
     record.reason = "r".repeat(MAX_REASON_BYTES);

@@ -29,7 +29,7 @@ const SHORT_FAULT: Ms = 3_000;
 /// Promise 3: the same for a connection without HTTP/2. The promise is 30 s, of which the first
 /// seconds can lie before `MEMORY`.
 const SHORT_FAULT_OF_SESSION: Ms = 25_000;
-/// Promise 5: an eviction may outlast its fault by this long.
+/// Promises 1 and 5: an agent notices the end of a fault within this time.
 const NOTICE_TIME: Ms = 2_000;
 /// Promise 6: a connection is back on a near apiserver once the cluster has been stable for
 /// `rebalance-after` and this long.
@@ -61,7 +61,13 @@ pub(super) fn connects(record: &Record<'_>, connection: &Connection, verdict: &m
         (None, None | Some((_, End::Done | End::Distrusted))) => return,
         (None, Some((at, _))) => (at, false),
     };
-    let mut usable = record.healthy(node, opened, until);
+    // An agent that has found an answering apiserver cannot know that a better one has just recovered.
+    let notice_time = if connection.answer.is_some() && !has_answer {
+        NOTICE_TIME
+    } else {
+        0
+    };
+    let mut usable = record.healthy(node, opened - notice_time, until);
     // Exclude addresses that a server outside the cluster held recently. No byte may go to such a
     // server (promise 5), so the agent must check the certificate again before it uses the address.
     usable.retain(|apiserver| {

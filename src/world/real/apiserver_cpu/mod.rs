@@ -137,7 +137,9 @@ impl Counters {
             let by_all = by_all.map_or(used, |(now, earlier)| now.saturating_sub(earlier));
             period.mul_f64(quota.cores).saturating_sub(used.max(by_all))
         });
+        let quotas = self.quotas.values().map(|quota| quota.cores);
         CpuSample {
+            limit: period.mul_f64(quotas.fold(self.idle.len() as f64, f64::min)),
             period,
             used,
             spare: left_by_quotas.fold(idle.sum(), Duration::min),
@@ -187,19 +189,24 @@ mod tests {
     async fn spare_cpu_is_the_least_that_the_cpus_and_each_quota_leave() {
         let start = Instant::now();
         let before = counters(start, 100, &[(0, 100), (1, 100)], &[(9.0, Some(100)); 2]);
-        for (idle, quotas, spare) in [
-            (&[(0, 600), (1, 1_000)][..], &[][..], 1_400),
+        for (idle, quotas, spare, limit) in [
+            (&[(0, 600), (1, 1_000)][..], &[][..], 1_400, 2_000),
             // The cpuset has changed, and the idle time of its new CPU counts from the boot.
-            (&[(1, 1_000), (2, 90_000)], &[], 900),
-            (&[(0, 600), (1, 1_000)], &[(0.5, None)], 200),
-            (&[(0, 600), (1, 1_000)], &[(4.0, None)], 1_400),
-            (&[(0, 600)], &[(0.25, Some(400))], 0),
-            (&[(0, 600)], &[(0.75, Some(400)), (1.0, Some(1_000))], 100),
+            (&[(1, 1_000), (2, 90_000)], &[], 900, 2_000),
+            (&[(0, 600), (1, 1_000)], &[(0.5, None)], 200, 500),
+            (&[(0, 600), (1, 1_000)], &[(4.0, None)], 1_400, 2_000),
+            (&[(0, 600)], &[(0.25, Some(400))], 0, 250),
+            (
+                &[(0, 600)],
+                &[(0.75, Some(400)), (1.0, Some(1_000))],
+                100,
+                750,
+            ),
         ] {
             let now = counters(start + Duration::from_secs(1), 400, idle, quotas);
             let sample = now.since(&before);
-            let found = (sample.used.as_millis(), sample.spare.as_millis());
-            assert_eq!(found, (300, spare), "{idle:?} {quotas:?}");
+            let found = [sample.used, sample.spare, sample.limit].map(|time| time.as_millis());
+            assert_eq!(found, [300, spare, limit], "{idle:?} {quotas:?}");
         }
     }
 

@@ -33,6 +33,7 @@ pub(crate) async fn sample(host: Host, report: impl Fn(CpuSample)) {
             period,
             used: of_period(used),
             spare: of_period(spare),
+            limit: of_period(cores.unwrap_or(AMPLE_CORES)),
         });
     }
 }
