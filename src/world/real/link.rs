@@ -41,9 +41,12 @@ impl Link {
             // group.
             let mode = directory.metadata()?.mode() | GROUP_MAY_SEARCH;
             let _ = fs::set_permissions(&directory, Permissions::from_mode(mode));
-            let _ = fs::remove_file(&path);
-            let listener = UnixListener::bind(&path)?;
-            fs::set_permissions(&path, Permissions::from_mode(0o666))?;
+            // Under its final name, the socket must never refuse the root service.
+            let unfinished = directory.join(".new");
+            let _ = fs::remove_file(&unfinished);
+            let listener = UnixListener::bind(&unfinished)?;
+            fs::set_permissions(&unfinished, Permissions::from_mode(0o666))?;
+            fs::rename(&unfinished, &path)?;
             Ok(listener)
         })
         .await
