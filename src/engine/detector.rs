@@ -19,8 +19,8 @@
 //! The 4.5 s are the 2 s that the etcd check takes to fail, plus `ETCD_SKEW`. An eviction repeats
 //! every second while the fault lasts. New connections avoid the endpoint even earlier.
 //!
-//! An overload can also cause packet loss, a failing etcd check and a silent `/readyz`. So at first, those
-//! evict from a saturated apiserver only if its clients have [room elsewhere](super::overload).
+//! An overload can also cause silence, packet loss, a failing etcd check and a silent `/readyz`. So at
+//! first, those evict from a saturated apiserver only if its clients have [room](super::overload).
 //!
 //! A stopping apiserver closes its port, and keeps its watches for up to a minute. If it loses etcd
 //! or hangs meanwhile, no ping or probe can show that. Neither can silence, because each watch
@@ -123,8 +123,12 @@ pub(super) fn decide(endpoint: &Assessment, all: &[Assessment], has_loss: bool) 
 
     let lacks_cpu = has_symptom || pings.is_slow() && (!strain.has_loss || is_overloaded);
     let reason = eviction.map(|eviction| eviction.reason);
-    let leaves_as_slow = lacks_cpu
-        && matches!(reason, Some(ResetReason::Degraded | ResetReason::WithoutEtcd) if has_room);
+    let is_for_cpu = match reason {
+        Some(ResetReason::Degraded | ResetReason::WithoutEtcd) => true,
+        Some(ResetReason::Dead) => overload::explains_silence(endpoint),
+        _ => false,
+    };
+    let leaves_as_slow = lacks_cpu && has_room && is_for_cpu;
     let still_answers = pings.unanswered() < FAULT_INTERVALS;
     let stays = lacks_cpu && still_answers && reason.is_none();
     Decision {
@@ -171,7 +175,8 @@ fn eviction(
         && pings.late_of_last(FAULT_INTERVALS) == FAULT_INTERVALS
         && !endpoint.may_ping_silent_backend;
     let is_dead = (ignores_pings || endpoint.dials.unanswered() >= FAULT_INTERVALS)
-        && references(FAULT_INTERVALS).next().is_some();
+        && references(FAULT_INTERVALS).next().is_some()
+        && (has_room || !overload::explains_silence(endpoint));
     let stays_dead = if ignores_pings {
         pings.good_of_last(SESSION_INTERVALS) == 0
     } else {

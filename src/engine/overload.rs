@@ -18,8 +18,9 @@
 //! that verdict while the pings are late. So the handshakes of the first clients to leave cannot strand
 //! the others.
 //!
-//! An overload also delays `/readyz`, fails the etcd check, and causes retransmissions. So on a
-//! saturated apiserver, these *symptoms* need the same room, until they have lasted for 20 s.
+//! An overload also delays `/readyz`, fails the etcd check, causes retransmissions, and leaves pings
+//! unanswered for seconds. So on a saturated apiserver, these *symptoms* need the same room, until they
+//! have lasted for 20 s.
 //!
 //! A cause may follow its clients, as a heavy client does. So an apiserver that this node has left as
 //! slow is no target for five minutes. The exception is one whose use had fallen, if the clients now
@@ -66,6 +67,14 @@ pub(super) fn needs_fresh_figures(all: &[Assessment]) -> bool {
 /// Whether a failing `/readyz` or packet loss may be only a symptom of the apiserver's own load.
 pub(super) fn explains_symptoms(endpoint: &Assessment) -> bool {
     endpoint.strain.is_saturated() && endpoint.strain.symptom_time < SYMPTOM_TIME
+}
+
+/// Whether unanswered pings may be such a symptom too. An apiserver that hangs uses no CPU, and a
+/// machine that is gone sends no figures.
+pub(super) fn explains_silence(endpoint: &Assessment) -> bool {
+    explains_symptoms(endpoint)
+        && endpoint.strain.cpu_age < FRESH_TIME
+        && !endpoint.pings.is_unreachable()
 }
 
 /// How the clients of a slow apiserver may leave it.

@@ -26,7 +26,7 @@ pub(super) struct Strain {
     /// A ping to it was retransmitted recently.
     pub(super) has_loss: bool,
     /// For how long it has had a fault that an overload can also cause: a failing etcd check, a silent
-    /// `/readyz`, or packet loss.
+    /// `/readyz`, unanswered pings, or packet loss.
     pub(super) symptom_time: Duration,
     /// It is this node's turn to leave the apiserver.
     pub(super) is_turn: bool,
@@ -103,7 +103,8 @@ impl StrainRecord {
         }
         // The verdict ends with the fault. Otherwise it would also apply to an overload that follows.
         self.is_starved &= pings.late_of_last(FAULT_INTERVALS) > 0;
-        let has_symptom = fails_readyz || self.has_loss(now) && was_late;
+        let is_silent = pings.unanswered() >= FAULT_INTERVALS;
+        let has_symptom = fails_readyz || is_silent || self.has_loss(now) && was_late;
         self.ahead = self.ahead.filter(|_| was_late || has_symptom);
         self.symptom_since = has_symptom.then(|| self.symptom_since.unwrap_or(now));
         self.is_explained &= has_symptom || pings.late_of_last(CALM_INTERVALS) > 0;

@@ -211,12 +211,20 @@ fn the_symptoms_of_an_overload_need_room_for_20_seconds() {
 }
 
 #[test]
-fn death_needs_no_room() {
-    for fault in [Server::Hung, Server::Silent] {
+fn death_needs_no_room_unless_the_apiserver_is_seen_to_work() {
+    for (fault, own, waits) in [
+        (Server::Hung, Some([0, 1_000, 1_000]), false),
+        (Server::Hung, None, false),
+        (Server::Silent, None, false),
+        (Server::Silent, FULL, false),
+        (Server::Hung, FULL, true),
+    ] {
         let mut node = node_with(1, [FULL; 3]);
         node.set(1, fault);
-        play(&mut node, [FULL; 3], FAILOVER_TIME.as_secs());
-        assert!(has_left(&node, 1), "{fault:?}");
+        play(&mut node, [own, FULL, FULL], FAILOVER_TIME.as_secs());
+        assert_eq!(has_left(&node, 1), !waits, "{fault:?} {own:?}");
+        play(&mut node, [own, FULL, FULL], 20);
+        assert!(has_left(&node, 1), "{fault:?} {own:?}");
     }
 }
 
