@@ -32,7 +32,7 @@ use std::time::Duration;
 
 use super::assessment::{Assessment, Standing};
 use super::cpu::Cpu;
-use super::endpoint::{Endpoint, HealthState};
+use super::endpoint::Endpoint;
 use super::event::StayReason;
 use super::ping_history::FAULT_INTERVALS;
 use super::pinger::OVERLOAD_INTERVALS;

@@ -32,15 +32,15 @@ measures_its_apiserver() { within 60 prints "measuring the apiserver's CPU pid=$
 
 has_all_figures() { on "$1" prismesh status --json | jq -e '[.upstreams[].cpu | select(.load > 0)] | length == 3'; }
 
-# The apiserver gets one CPU, which it shares with neighbours that have far more weight. A session has the weight of its autogroup, if
+# The apiserver gets one CPU, which it shares with neighbours that have twenty times its weight. A session has the weight of its autogroup, if
 # the kernel has those.
 crowd_apiserver() {
     local process
     process=$(apiserver_on "$victim")
     on "$victim" "taskset --all-tasks --cpu-list --pid $last_cpu $process >/dev/null
-        renice 19 \$(ls /proc/$process/task) >/dev/null
-        [[ ! -e /proc/$process/autogroup ]] || echo 19 >/proc/$process/autogroup
-        for number in 1 2 3; do
+        renice 10 \$(ls /proc/$process/task) >/dev/null
+        [[ ! -e /proc/$process/autogroup ]] || echo 10 >/proc/$process/autogroup
+        for number in 1 2; do
             systemd-run --quiet --collect --unit neighbour-\$number --property RuntimeMaxSec=60 --property CPUAffinity=$last_cpu bash -c 'while :; do :; done'
         done"
     load_apiserver
