@@ -198,13 +198,13 @@ starve_apiserver() {
     process=$(on "$victim" pgrep -x kube-apiserver)
     on "$victim" "systemd-run --quiet --collect --unit starvation --property RuntimeMaxSec=60 \
         bash -c 'while kill -STOP $process; do sleep $1; kill -CONT $process; sleep 0.02; done'"
-    load_apiserver
+    load_apiserver 100
 }
 
-# Requests keep the apiserver of $victim busy, until the unit `load` on the machine lb stops.
+# load_apiserver COUNT: so many requests at a time keep the apiserver of $victim busy, until the unit `load` on the machine lb stops.
 load_apiserver() {
     on lb "systemd-run --quiet --collect --unit load --property RuntimeMaxSec=60 --property StandardOutput=null \
-        curl --silent --insecure --http1.1 --parallel --parallel-immediate --parallel-max 100 \
+        curl --silent --insecure --http1.1 --parallel --parallel-immediate --parallel-max $1 \
         --cert /shared/admin.crt --key /shared/admin.key 'https://$(address "$victim"):6443/metrics?[1-5000]'"
 }
 

@@ -4,6 +4,7 @@
 source "$(dirname "$0")/../guides.sh"
 source "$here/pods.sh"
 
+installation=${1-package}
 workers=worker-1
 protected="$control_planes $workers"
 unprotected=worker-2
@@ -26,7 +27,12 @@ start_impostor() {
 
 apiserver_on() { on "$1" pgrep --euid root --exact kube-apiserver; }
 
-log_of() { on "$1" "journalctl --quiet --unit 'prismesh*'; cat /var/log/pods/*_prismesh*/*/*.log 2>/dev/null || true"; }
+log_of() {
+    case $installation in
+        package) on "$1" "journalctl --quiet --unit 'prismesh*'" ;;
+        chart) on "$1" 'cat /var/log/pods/*_prismesh*/*/*.log' ;;
+    esac
+}
 
 measures_its_apiserver() { within 60 prints "measuring the apiserver's CPU pid=$(apiserver_on "$1")\b" log_of "$1"; }
 
@@ -43,7 +49,8 @@ crowd_apiserver() {
         for number in 1 2; do
             systemd-run --quiet --collect --unit neighbour-\$number --property RuntimeMaxSec=60 --property CPUAffinity=$last_cpu bash -c 'while :; do :; done'
         done"
-    load_apiserver
+    # With many more, pings get no answer at all, and the apiserver counts as dead.
+    load_apiserver 20
 }
 
 end_crowding() {
@@ -59,7 +66,7 @@ quietly kubectl create serviceaccount trial
 quietly kubectl create clusterrolebinding trial --clusterrole cluster-admin --serviceaccount default:trial
 start_impostor cp-1
 each "$workers $unprotected" start_leaders
-"${1-package}"
+"$installation"
 recover
 
 step "Each control-plane node measures its apiserver, and all nodes get the figures"
