@@ -12,7 +12,7 @@ pub mod agent {
 }
 
 pub mod config {
-    pub use crate::config::{Config, ConfigError, Settings, Sources};
+    pub use crate::config::{Config, ConfigError, MAX_FILE_BYTES, Settings, Sources};
 }
 
 pub mod engine {
@@ -36,6 +36,10 @@ pub mod gossip {
     pub use crate::gossip::fuzz::receive as fuzz;
     pub use crate::gossip::message::{Record, Report, Update, decode, encode};
     pub use crate::protection::verdict::Level;
+}
+
+pub mod kubeconfig {
+    pub use crate::root::fuzz_kubeconfig as fuzz;
 }
 
 pub mod names {
@@ -68,6 +72,10 @@ pub mod service {
     };
 }
 
+pub mod text {
+    pub use crate::support::text::{NotText, decode, printable};
+}
+
 pub mod world {
     pub use crate::world::{
         AckState, BoxFuture, Clock, Datagram, DatagramSocket, Listener, Lookup, Net,
@@ -81,7 +89,7 @@ pub mod world {
 
     pub mod real {
         pub use crate::world::real::{
-            Files, RealDatagram, RealDatagramSocket, RealListener, RealNet, SystemClock,
+            Files, RealDatagram, RealDatagramSocket, RealListener, RealNet, SystemClock, read_file,
         };
     }
 }

@@ -244,3 +244,16 @@ fn a_missing_file_and_a_run_that_does_not_end_are_errors() {
     expect("run --cluster no-such.yaml", 2, &["no-such.yaml"]);
     expect("run --random 1 --timeout 0", 2, &["not finished"]);
 }
+
+#[test]
+fn a_scenario_must_be_a_regular_file() {
+    expect("run --cluster /dev/zero", 2, &["/dev/zero", "regular file"]);
+}
+
+#[test]
+fn a_scenario_cannot_control_the_terminal() {
+    let file = concat!(env!("CARGO_TARGET_TMPDIR"), "/escape.yaml");
+    std::fs::write(file, "\"\\e[2J\": 1").expect("it is written");
+    let printed = expect(&format!("run --cluster {file}"), 2, &["[2J"]);
+    assert!(!printed.contains('\u{1b}'), "{printed:?}");
+}

@@ -4,6 +4,7 @@
 use std::path::Path;
 
 use super::error::InvalidValue;
+use crate::support::text::shell_word;
 use crate::world::Access;
 
 const ROOT: u32 = 0;
@@ -30,10 +31,9 @@ pub(crate) fn secret(path: &Path, access: &Access, user: u32) -> Result<(), Inva
         // If root owns the file and prismesh runs as another user, prismesh can read it only
         // through the group, so suggest 640.
         let wanted = if owner == user { "600" } else { "640" };
-        let path = path.display();
         return Err(InvalidValue::new(
-            format!("{path} is open to others (mode {mode:04o})"),
-            format!("chmod {wanted} {path}"),
+            format!("{} is open to others (mode {mode:04o})", path.display()),
+            format!("chmod {wanted} {}", shell_word(path)),
         ));
     }
     Ok(())
@@ -116,6 +116,12 @@ mod tests {
             secret(Path::new("/k"), &access(USER, 0o600), ROOT).is_err(),
             "for root, the user of a service is another user"
         );
+    }
+
+    #[test]
+    fn the_suggested_command_quotes_its_path() {
+        let invalid = secret(Path::new("/my keys"), &access(USER, 0o644), USER).unwrap_err();
+        assert_eq!(invalid.fix, "chmod 600 '/my keys'");
     }
 
     #[test]

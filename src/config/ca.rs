@@ -16,7 +16,7 @@ const BEGIN: &[u8] = b"-----BEGIN CERTIFICATE-----";
 /// The certificates of a PEM file that can be trust anchors. Fails if there is none.
 pub(crate) fn parse(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, InvalidValue> {
     let mut certificates = Vec::new();
-    for block in blocks(pem) {
+    for block in blocks(&trim_lines(pem)) {
         if let Ok(certificate) = CertificateDer::from_pem_slice(block)
             && RootCertStore::empty().add(certificate.clone()).is_ok()
         {
@@ -32,12 +32,24 @@ pub(crate) fn parse(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, InvalidV
     Ok(certificates)
 }
 
+/// Go's PEM decoder ignores spaces at the end of a line, and that of rustls does not.
+pub(crate) fn trim_lines(pem: &[u8]) -> Vec<u8> {
+    let lines = pem.split(|byte| *byte == b'\n');
+    Vec::from_iter(lines.map(<[u8]>::trim_ascii_end)).join(&b'\n')
+}
+
 /// Splits a file where certificates begin, so that a certificate without an end marker does not
-/// swallow the next certificate.
+/// swallow the next certificate. Leaves out those whose first line is commented out.
 fn blocks(pem: &[u8]) -> Vec<&[u8]> {
-    let begins: Vec<usize> = (0..pem.len())
-        .filter(|at| pem[*at..].starts_with(BEGIN))
-        .collect();
+    let (mut begins, mut is_comment) = (Vec::new(), false);
+    for (at, byte) in pem.iter().enumerate() {
+        match byte {
+            b'#' => is_comment = true,
+            b'\n' | b'\r' => is_comment = false,
+            _ if !is_comment && pem[at..].starts_with(BEGIN) => begins.push(at),
+            _ => {}
+        }
+    }
     let ends = begins.iter().skip(1).copied().chain([pem.len()]);
     begins
         .iter()
@@ -73,7 +85,8 @@ mod tests {
         let not_der = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
         let not_base64 = "-----BEGIN CERTIFICATE-----\n!\n-----END CERTIFICATE-----\n";
         let without_end = "-----BEGIN CERTIFICATE-----\nAAAA\n";
-        for bad in [not_der, not_base64, without_end] {
+        let commented_out = format!("# {}", ca());
+        for bad in [not_der, not_base64, without_end, &commented_out] {
             let bundle = parse(format!("# old\n{one}{bad}{other}").as_bytes());
             assert_eq!(bundle.unwrap().len(), 2, "{bad}");
             parse(bad.as_bytes()).unwrap_err();

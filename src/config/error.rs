@@ -3,6 +3,8 @@
 use std::fmt;
 use std::path::PathBuf;
 
+use crate::support::text::is_invisible;
+
 /// A configuration that cannot be used.
 ///
 /// The error is shown as one line: the place, the problem, and how to fix it.
@@ -101,6 +103,24 @@ impl InvalidValue {
     }
 }
 
+/// Fails if `text` has a character that an operator cannot see, and so has not meant.
+pub(super) fn check_visible(text: &str) -> Result<(), InvalidValue> {
+    let Some(character) = text.chars().find(|character| is_invisible(*character)) else {
+        return Ok(());
+    };
+    let code = u32::from(character);
+    let kind = match character {
+        '\u{a0}' | '\u{202f}' => "a no-break space",
+        _ => "an invisible character",
+    };
+    Err(InvalidValue::new(
+        format!("there is {kind} (U+{code:04X}) in it"),
+        format!(
+            "type it again; if you mean that character, write \\u{code:04x} in double quotes in the file"
+        ),
+    ))
+}
+
 /// Quotes untrusted text for a message: escapes control characters, and truncates long text.
 pub(crate) fn quoted(text: &str) -> String {
     const MAX_CHARS: usize = 100;
@@ -109,10 +129,10 @@ pub(crate) fn quoted(text: &str) -> String {
     format!("\"{}{more}\"", one_line(&shown))
 }
 
-/// Escapes line breaks and other control characters.
+/// Escapes line breaks, other control characters and invisible ones.
 fn one_line(text: &str) -> String {
     let escape = |character: char| {
-        if character.is_control() {
+        if character.is_control() || is_invisible(character) {
             character.escape_default().to_string()
         } else {
             character.into()

@@ -5,15 +5,16 @@ use std::path::Path;
 
 use super::error::{ConfigError, InvalidValue, Origin};
 use super::settings::Settings;
-use super::{access, ca};
+use super::{access, ca, parse};
+use crate::support::text::decode;
 use crate::world::Store;
 use crate::world::shortage::{SHORTAGE_REMEDY, is_shortage};
 
 /// Where kubeadm stores the cluster's CA. This file is used if it exists and no CA is configured.
 pub(crate) const DEFAULT_CA: &str = "/etc/kubernetes/pki/ca.crt";
 
-/// Maximum size of the configuration file and of each file that it names, in bytes.
-pub(crate) const MAX_FILE_BYTES: usize = 1024 * 1024;
+/// Maximum size of a file with settings, credentials or state, in bytes.
+pub const MAX_FILE_BYTES: usize = 1024 * 1024;
 
 impl Settings {
     /// Defaults `ca` to kubeadm's CA file if that exists, even if it is unreadable. Skipping an
@@ -37,7 +38,7 @@ impl Settings {
             self.ca_data = Some(self.read_file("ca", path, store).await?);
         }
         if let Some(path) = &self.keyring
-            && self.gossip_listen.as_deref() != Some("off")
+            && !self.gossip_listen.as_deref().is_some_and(parse::is_off)
         {
             self.keyring_data = Some(self.read_file("keyring", path, store).await?);
         }
@@ -84,13 +85,15 @@ async fn read(key: &str, path: &Path, store: &dyn Store) -> Result<String, Inval
     } else {
         access::owners(path, &access, store.user())?;
     }
-    if content.trim_ascii().is_empty() {
+    let content = decode(&content)
+        .map_err(|error| InvalidValue::new(format!("{name}, {error}"), "save it in UTF-8"))?;
+    if content.trim().is_empty() {
         return Err(InvalidValue::new(
             format!("{name} is empty"),
             "copy it from another node",
         ));
     }
-    Ok(String::from_utf8_lossy(&content).into_owned())
+    Ok(content.into_owned())
 }
 
 pub(super) fn unreadable(name: &str, error: &io::Error) -> InvalidValue {

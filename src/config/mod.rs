@@ -23,12 +23,15 @@ mod yaml;
 
 pub(crate) use ca::to_pem;
 pub use error::ConfigError;
-pub(crate) use files::{DEFAULT_CA, MAX_FILE_BYTES};
+pub(crate) use files::DEFAULT_CA;
+pub use files::MAX_FILE_BYTES;
+pub(crate) use parse::log_filter;
 pub use settings::Settings;
 pub use sources::Sources;
-pub(crate) use sources::{AGENT_FILE, ConfigOptions, OPERATOR_FILE};
+pub(crate) use sources::{ConfigOptions, OPERATOR_FILE};
 pub use types::Config;
 pub(crate) use types::{ConfiguredEndpoint, Host, HostPort, Listen, LogFormat};
+pub(crate) use yaml::AGENT_FILE;
 
 #[cfg(test)]
 mod tests;

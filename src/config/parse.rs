@@ -10,6 +10,7 @@ use ipnet::IpNet;
 use jiff::fmt::friendly::SpanParser;
 use rustls_pki_types::{DnsName, ServerName};
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::filter::ParseError;
 
 use super::error::{InvalidValue, quoted};
 use super::types::{ConfiguredEndpoint, Host, HostPort, LogFormat};
@@ -297,7 +298,7 @@ pub(super) fn max_connections(text: &str) -> Result<usize, InvalidValue> {
 pub(super) fn duration_or_never(text: &str) -> Result<Option<Duration>, InvalidValue> {
     match SpanParser::new().parse_unsigned_duration(text) {
         Ok(duration) if !duration.is_zero() => Ok(Some(duration)),
-        _ if text == "never" => Ok(None),
+        _ if text.eq_ignore_ascii_case("never") => Ok(None),
         _ => Err(InvalidValue::new(
             format!("{} is not a duration above zero", quoted(text)),
             "write a duration such as 1h or 90m, or never",
@@ -305,17 +306,25 @@ pub(super) fn duration_or_never(text: &str) -> Result<Option<Duration>, InvalidV
     }
 }
 
+/// Takes the words of YAML 1.1 in any case, as Helm and Ansible read and write them.
 pub(super) fn boolean(text: &str) -> Result<bool, InvalidValue> {
-    text.parse().map_err(|_| {
-        InvalidValue::new(
+    match text.to_ascii_lowercase().as_str() {
+        "true" | "yes" | "on" => Ok(true),
+        "false" | "no" | "off" => Ok(false),
+        _ => Err(InvalidValue::new(
             format!("{} is neither true nor false", quoted(text)),
             "write true or false",
-        )
-    })
+        )),
+    }
+}
+
+/// Whether the value of `gossip-listen` is `off`. Helm and Ansible turn that word into `false`.
+pub(super) fn is_off(text: &str) -> bool {
+    boolean(text) == Ok(false)
 }
 
 pub(super) fn log_format(text: &str) -> Result<LogFormat, InvalidValue> {
-    match text {
+    match text.to_ascii_lowercase().as_str() {
         "human" => Ok(LogFormat::Human),
         "json" => Ok(LogFormat::Json),
         _ => Err(InvalidValue::new(
@@ -330,8 +339,7 @@ pub(super) fn log_level(text: &str) -> Result<String, InvalidValue> {
     // A part without `=` must be a log level. Otherwise `EnvFilter` would treat a typo such as
     // `infoo` as a module name, and log nothing.
     let has_level = |part: &str| part.contains('=') || part.parse::<tracing::Level>().is_ok();
-    if text.is_ascii() && text.split(',').all(has_level) && EnvFilter::builder().parse(text).is_ok()
-    {
+    if text.is_ascii() && text.split(',').all(has_level) && log_filter(text).is_ok() {
         return Ok(text.to_owned());
     }
     let fix =
@@ -340,6 +348,11 @@ pub(super) fn log_level(text: &str) -> Result<String, InvalidValue> {
         format!("{} is not a log filter", quoted(text)),
         fix,
     ))
+}
+
+/// The value of a field is matched as text, because a short regular expression can take gigabytes.
+pub(crate) fn log_filter(text: &str) -> Result<EnvFilter, ParseError> {
+    EnvFilter::builder().with_regex(false).parse(text)
 }
 
 /// Builds the `Authorization` header value for a bearer token.
@@ -512,11 +525,19 @@ mod tests {
         ] {
             assert!(max_connections(bad).is_err(), "{bad:?}");
         }
-        assert_eq!(
-            (boolean("true").unwrap(), boolean("false").unwrap()),
-            (true, false)
-        );
-        for bad in ["yes", "1", "True", ""] {
+        for (on, off) in [
+            ("true", "false"),
+            ("True", "FALSE"),
+            ("yes", "No"),
+            ("on", "Off"),
+        ] {
+            assert_eq!((boolean(on), boolean(off)), (Ok(true), Ok(false)));
+        }
+        assert_eq!(log_format("JSON"), Ok(LogFormat::Json));
+        assert_eq!(duration_or_never("Never"), Ok(None));
+        // As a regular expression, this would be invalid.
+        assert!(log_level("info,[a{b=(}]=debug").is_ok());
+        for bad in ["maybe", "1", ""] {
             assert!(boolean(bad).is_err(), "{bad:?}");
         }
         assert!(log_level("info,prismesh::gossip=debug").is_ok());

@@ -6,17 +6,16 @@ use std::path::PathBuf;
 use clap::Args;
 use rustix::fs::{Access, access};
 
-use super::error::{ConfigError, Origin};
+use super::error::{ConfigError, Origin, check_visible};
 use super::files::{self, MAX_FILE_BYTES};
 use super::settings::Settings;
 use super::types::Config;
 use super::validate;
+use super::yaml::AGENT_FILE;
 use crate::world::Store;
 
 /// The operator's configuration file, which prismesh never writes.
 pub(crate) const OPERATOR_FILE: &str = "/etc/prismesh/config.yaml";
-/// The agent's configuration file, which the root service generates and validates.
-pub(crate) const AGENT_FILE: &str = "/var/lib/prismesh-root/agent.yaml";
 
 #[derive(Debug, Args)]
 #[command(
@@ -88,6 +87,9 @@ impl Sources {
         }
         // A list's flag is singular: the setting `seeds` has the flag `--seed`.
         let flag = |key: &str| Origin::Flag(key.trim_end_matches('s').to_owned());
+        // Any other setting has a syntax, or names a file, so that a wrong character shows by itself.
+        check_visible(self.flags.cluster.as_deref().unwrap_or_default())
+            .map_err(|invalid| flag("cluster").error("cluster", invalid.problem, invalid.fix))?;
         let merged = file.overlay(&self.flags.clone().with_origin(flag));
         Ok(merged.with_defaults(self.hostname.as_deref()))
     }

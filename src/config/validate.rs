@@ -8,7 +8,7 @@ use super::keyring::Keyring;
 use super::redirect::{HEARTBEAT_PORT, STABLE_PORT};
 use super::settings::Settings;
 use super::types::{
-    Config, ConfiguredEndpoint, GossipConfig, Host, HostPort, Listen, is_placeholder,
+    Config, ConfiguredEndpoint, GossipConfig, Host, HostPort, Listen, LogFormat, is_placeholder,
 };
 use super::{ca, parse};
 use crate::engine::allowlist::Allowlist;
@@ -52,7 +52,7 @@ pub(super) fn config(given: &Settings, file: Option<PathBuf>) -> Result<Config, 
         allow_cidrs: given.allowlist()?,
         max_connections: given.optional("max-connections", parse::max_connections)?,
         state_dir: given.required("state-dir", parse::path)?,
-        log_format: given.required("log-format", parse::log_format)?,
+        log_format: given.log_format()?,
         log_level: given.required("log-level", parse::log_level)?,
         listen,
         gossip,
@@ -103,6 +103,10 @@ impl Settings {
 
     pub(crate) fn allowlist(&self) -> Result<Allowlist, ConfigError> {
         self.list("allow-cidrs", parse::network).map(Allowlist)
+    }
+
+    pub(crate) fn log_format(&self) -> Result<LogFormat, ConfigError> {
+        self.required("log-format", parse::log_format)
     }
 
     fn is_explicit(&self, key: &str) -> bool {
@@ -227,7 +231,7 @@ fn gossip(given: &Settings) -> Result<Option<GossipConfig>, ConfigError> {
     let advertise = given.optional("gossip-advertise", parse::destination)?;
     let seeds = given.list("seeds", str::parse)?;
     let listen = given.required("gossip-listen", |text| match text {
-        "off" => Ok(None),
+        _ if parse::is_off(text) => Ok(None),
         _ => parse::listen(text).map(Some),
     })?;
     let Some(addr) = listen else { return Ok(None) };

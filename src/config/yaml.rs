@@ -10,8 +10,12 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
 use serde_saphyr::{Error, NonFiniteFloatPolicy, Spanned, UserMessageFormatter};
 
-use super::error::{ConfigError, Origin, quoted};
+use super::error::{ConfigError, Origin, check_visible, quoted};
 use super::settings::Settings;
+use crate::support::text::{NotText, decode, is_invisible, yaml_error_line};
+
+/// The agent's configuration file, which the root service generates and validates.
+pub(crate) const AGENT_FILE: &str = "/var/lib/prismesh-root/agent.yaml";
 
 impl Settings {
     /// Parses the text of a configuration file. `path` is used in messages and origins only.
@@ -21,15 +25,17 @@ impl Settings {
     /// The text is not YAML, or not a mapping of settings to values. The values themselves are not
     /// parsed.
     pub fn from_yaml(path: &Path, bytes: &[u8]) -> Result<Settings, ConfigError> {
-        let text = &String::from_utf8_lossy(bytes);
-        let file = File { path, text };
-        if let Err(error) = std::str::from_utf8(bytes) {
-            let line = text[..error.valid_up_to()].split('\n').count() as u64;
-            return Err(file.error(
-                line,
-                "not UTF-8 text",
+        let text = &decode(bytes).map_err(|NotText { line, encoding }| {
+            ConfigError::new(
+                format!("{}:{line}", path.display()),
+                format!("not {encoding} text"),
                 "write the configuration as YAML in UTF-8",
-            ));
+            )
+        })?;
+        let file = File { path, text };
+        // No person has typed the agent's file, whose cluster's name may come from the Secret.
+        if path != Path::new(AGENT_FILE) {
+            file.check_visible()?;
         }
 
         // Read the keys and their positions in a separate pass, because the derived deserialiser
@@ -38,7 +44,7 @@ impl Settings {
         let mut settings: Settings = file.parse().map_err(|error| {
             let place = error.location().map(|at| (at.line(), at.column()));
             match keys.iter().rfind(|(key, _)| Some(*key) <= place) {
-                Some((_, setting)) => file.wrong_type(line_of(&error), setting),
+                Some((_, setting)) => file.wrong_type(yaml_error_line(file.text, &error), setting),
                 None => file.invalid(&error),
             }
         })?;
@@ -106,6 +112,7 @@ fn commented(line: &str, comment: &impl ToString) -> String {
 fn plain(value: &Value) -> String {
     if let Some(text) = value.as_str() {
         let is_plain = serde_saphyr::to_string(&text).is_ok_and(|yaml| yaml.trim_end() == text);
+        let is_plain = is_plain && !text.contains(is_invisible);
         if is_plain || text.parse::<u64>().is_ok() || text.parse::<bool>().is_ok() {
             return text.to_owned();
         }
@@ -113,15 +120,16 @@ fn plain(value: &Value) -> String {
     json(value)
 }
 
-/// Formats a value as JSON that is also valid YAML, by escaping the characters that YAML forbids.
+/// Formats a value as JSON that is also valid YAML, by escaping the characters that YAML forbids,
+/// and invisible ones.
 fn json(value: &Value) -> String {
     let mut text = String::new();
     for character in value.to_string().chars() {
-        match u32::from(character) {
-            code @ (0x7f..=0x9f | 0x2028 | 0x2029 | 0xfeff | 0xfffe | 0xffff) => {
-                text += &format!("\\u{code:04x}");
-            }
-            _ => text.push(character),
+        let code = u32::from(character);
+        if matches!(code, 0x7f..=0x9f | 0xfffe | 0xffff) || is_invisible(character) {
+            text += &format!("\\u{code:04x}");
+        } else {
+            text.push(character);
         }
     }
     text
@@ -136,6 +144,16 @@ struct File<'a> {
 type Position = (u64, u64);
 
 impl File<'_> {
+    /// Fails on an invisible character outside comments.
+    fn check_visible(&self) -> Result<(), ConfigError> {
+        for (number, line) in (1..).zip(self.text.lines()) {
+            let before_comment = line.split('#').next().unwrap_or_default();
+            check_visible(before_comment)
+                .map_err(|invalid| self.error(number, &invalid.problem, &invalid.fix))?;
+        }
+        Ok(())
+    }
+
     /// Deserialises the file. An empty file yields `T::default()`.
     fn parse<T: DeserializeOwned + Default>(&self) -> Result<T, Error> {
         let options = serde_saphyr::options! {
@@ -207,7 +225,7 @@ impl File<'_> {
     }
 
     fn invalid(&self, error: &Error) -> ConfigError {
-        let line = line_of(error);
+        let line = yaml_error_line(self.text, error);
         let message = error.render_with_formatter(&UserMessageFormatter);
         // Strip the YAML parser's "at line ..." suffix, because `ConfigError` already shows the
         // line.
@@ -226,10 +244,6 @@ impl File<'_> {
     fn error(&self, line: u64, problem: &str, fix: &str) -> ConfigError {
         ConfigError::new(format!("{}:{line}", self.path.display()), problem, fix)
     }
-}
-
-fn line_of(error: &Error) -> u64 {
-    error.location().map_or(1, |at| at.line().max(1))
 }
 
 #[cfg(test)]
@@ -327,6 +341,7 @@ mod tests {
             assert_eq!(error.lines().count(), 1, "{error}");
         }
         assert!(rejected("cluster: a\ncluster: b\n").starts_with("p.yaml:2: "));
+        assert!(rejected("seeds:\n  - a:1\n\t- b:1\n").starts_with("p.yaml:3: "));
         assert!(rejected("node: b\n---\nca: d\n").contains("not valid YAML"));
     }
 
@@ -347,6 +362,54 @@ mod tests {
             error.to_string().starts_with("p.yaml:2: not UTF-8"),
             "{error}"
         );
+    }
+
+    #[test]
+    fn a_byte_order_mark_says_how_the_file_is_encoded() {
+        let utf_16 = "\u{feff}cluster: é\r\n"
+            .encode_utf16()
+            .flat_map(u16::to_le_bytes);
+        for file in [utf_16.collect(), Vec::from("\u{feff}cluster: é\n")] {
+            let settings = Settings::from_yaml(Path::new("p.yaml"), &file).unwrap();
+            assert_eq!(settings.cluster.unwrap(), "é");
+        }
+    }
+
+    #[test]
+    fn an_invisible_character_is_named_unless_it_is_escaped() {
+        for (text, name) in [
+            ("cluster: prod\u{a0}", "no-break space (U+00A0)"),
+            ("cluster:\u{a0}prod", "U+00A0"),
+            ("cluster: '\u{200b}prod'", "U+200B"),
+            ("\u{2003}cluster: prod", "U+2003"),
+        ] {
+            let error = rejected(&format!("#\u{a0}\n{text}"));
+            assert!(
+                error.starts_with("p.yaml:2: ") && error.contains(name),
+                "{error}"
+            );
+        }
+        let stored = Settings::from_yaml(AGENT_FILE.as_ref(), "cluster: a\u{a0}".as_bytes());
+        for settings in [read(r#"cluster: "a\u00a0""#).unwrap(), stored.unwrap()] {
+            assert_eq!(settings.cluster.unwrap(), "a\u{a0}");
+        }
+    }
+
+    #[test]
+    fn the_schema_of_the_chart_has_each_setting_with_its_shape() {
+        let schema = include_str!("../../docs/deploy/chart/values.schema.json");
+        let config = &serde_json::from_str::<Value>(schema).unwrap()["properties"]["config"];
+        assert_eq!(config["additionalProperties"], false);
+        let properties = config["properties"].as_object().unwrap();
+        assert_eq!(Vec::from_iter(properties.keys().cloned()), Settings::keys());
+        // `false` marks the settings that the chart writes itself.
+        for (key, property) in properties
+            .iter()
+            .filter(|(_, property)| **property != false)
+        {
+            let is_list = serde_json::from_value::<Settings>(json!({key: []})).is_ok();
+            assert_eq!(property["type"] == "array", is_list, "{key}");
+        }
     }
 
     #[test]

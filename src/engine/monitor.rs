@@ -615,7 +615,7 @@ impl Monitor {
             };
         }
         if code == 500 && !probe.has_lost_etcd() {
-            self.readiness.record_other_failed_check();
+            self.readiness.record_other_failed_check(probe.sent);
         }
         self.record_readiness(now, probe.sent, state);
         // The apiserver's readiness is in doubt, and its own node does not gossip the same state.

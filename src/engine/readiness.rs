@@ -156,9 +156,10 @@ impl Readiness {
         self.set_status(now, Some(state));
     }
 
-    /// Clears the etcd fault. Called when `/readyz` fails, but does not list etcd as a cause.
-    pub(super) fn record_other_failed_check(&mut self) {
-        self.etcd_failed = None;
+    /// Clears the etcd fault. Called when `/readyz` fails, but does not list etcd as a cause. A probe
+    /// that was `sent` before the fault says nothing: it may have waited for a second etcd since.
+    pub(super) fn record_other_failed_check(&mut self, sent: Moment) {
+        self.etcd_failed = self.etcd_failed.filter(|since| sent < *since);
     }
 
     /// The period in which the apiserver is known to have reached etcd, because its `/readyz`
@@ -261,6 +262,15 @@ mod tests {
         ] {
             assert_eq!(play(news).state(), Some(state), "{news:?}");
         }
+    }
+
+    #[test]
+    fn only_a_newer_probe_shows_that_etcd_is_back() {
+        let mut readiness = play(&[OwnProbe(WithoutEtcd)]);
+        readiness.record_other_failed_check(Moment::START);
+        assert!(readiness.is_checking_etcd());
+        readiness.record_other_failed_check(Moment::START + Duration::from_secs(2));
+        assert!(!readiness.is_checking_etcd());
     }
 
     #[test]

@@ -4,7 +4,7 @@
 //! `<3>`. Lines for the journal therefore have that prefix and no time.
 
 use std::convert::Infallible;
-use std::fmt::Display;
+use std::fmt::{self, Display};
 use std::io;
 use std::net::SocketAddr;
 
@@ -12,22 +12,22 @@ use anyhow::Context as _;
 use tracing::level_filters::LevelFilter;
 use tracing::{Dispatch, Level, Metadata};
 use tracing_subscriber::EnvFilter;
-use tracing_subscriber::fmt::MakeWriter;
+use tracing_subscriber::field::RecordFields;
+use tracing_subscriber::fmt::format::{DefaultFields, Writer};
+use tracing_subscriber::fmt::{FormatFields, MakeWriter};
 use tracing_subscriber::util::SubscriberInitExt as _;
 
 use self::limit::Origin;
 use self::writer::Log;
-use crate::config::LogFormat;
-use crate::support::text::takes_colour;
+use crate::config::{LogFormat, log_filter};
+use crate::support::text::{printable, takes_colour};
 
 mod limit;
 pub(crate) mod writer;
 
 /// Starts logging. A subscriber that is already installed, as in a test, stays.
 pub(crate) fn start(filter: &str, format: LogFormat, log: &'static Log) -> anyhow::Result<()> {
-    let filter = EnvFilter::builder()
-        .parse(with_quiet_libraries(filter))
-        .context("the log filter")?;
+    let filter = log_filter(&with_quiet_libraries(filter)).context("the log filter")?;
     // An error means that a subscriber is installed already.
     let _ = subscriber(filter, format == LogFormat::Json, log).try_init();
     Ok(())
@@ -41,6 +41,7 @@ pub(crate) async fn release_postponed() -> Infallible {
 /// Writes the reason why the process exits, whether or not logging has started.
 pub(crate) fn fatal(log: &'static Log, reason: &impl Display) {
     let prefix = LogWriter::new(log, LogFormat::Human).prefix(Level::ERROR);
+    let reason = printable(&reason.to_string());
     log.line(format!("{prefix}prismesh: {reason}\n").as_bytes());
 }
 
@@ -65,6 +66,7 @@ fn subscriber(filter: EnvFilter, is_json: bool, log: &'static Log) -> Dispatch {
     let lines = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .log_internal_errors(false)
+        .fmt_fields(PrintableFields)
         .with_ansi(!is_json && takes_colour(&io::stderr()))
         .with_writer(writer);
     if is_json {
@@ -82,6 +84,17 @@ fn subscriber(filter: EnvFilter, is_json: bool, log: &'static Log) -> Dispatch {
         lines.without_time().into()
     } else {
         lines.into()
+    }
+}
+
+/// Formats the message and the fields for people. No value can end the line, or control the terminal.
+struct PrintableFields;
+
+impl FormatFields<'_> for PrintableFields {
+    fn format_fields<R: RecordFields>(&self, mut writer: Writer<'_>, fields: R) -> fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        writer.write_str(&printable(&text))
     }
 }
 
@@ -163,7 +176,7 @@ impl io::Write for LogWriter {
     }
 }
 
-/// The value of the field `endpoint` in a formatted line, whatever its format and colours are.
+/// The value of the field `endpoint` in a formatted line, whatever its format is.
 fn endpoint_in(line: &str) -> Option<SocketAddr> {
     let (_, rest) = line.split_once("endpoint")?;
     let is_separator =
@@ -214,10 +227,6 @@ mod tests {
                 "10.0.0.1:6443",
             ),
             (r#"{"endpoint":"[fd00::1]:6443"}"#, "[fd00::1]:6443"),
-            (
-                "endpoint\x1b[0m\x1b[2m=\x1b[0m10.0.0.1:6443",
-                "10.0.0.1:6443",
-            ),
             ("datagrams from 10.0.0.1:7447", "none"),
         ] {
             assert_eq!(endpoint_in(line), endpoint.parse().ok(), "{line}");

@@ -26,7 +26,7 @@ mod tests;
 use addresses::Addresses;
 pub use resolver::SystemResolver;
 pub(crate) use resolver::{
-    LookupError, MAX_TTL, RESOLV_CONF, address_for, ask_name_servers, look_up_name,
+    LookupError, MAX_HOSTS_BYTES, MAX_TTL, RESOLV_CONF, address_for, ask_name_servers, look_up_name,
 };
 
 /// The sorted addresses of each host. Hosts without a known address are left out.

@@ -26,6 +26,13 @@ pub(super) const HTTP2: &[u8] = b"h2";
 
 /// Identifies probes in the audit log of an apiserver.
 const AGENT: &str = concat!("prismesh/", env!("CARGO_PKG_VERSION"));
+/// Since Kubernetes 1.34, each etcd in `--etcd-servers-overrides` adds two checks. All checks run in
+/// sequence, and each can take 2 s, so those would delay the news that the main etcd is lost. A probe
+/// therefore asks without them first, and only then with them. An apiserver ignores unknown names.
+const WITHOUT_OVERRIDES: &str = "/readyz?verbose\
+    &exclude=etcd-override-0&exclude=etcd-override-readiness-0\
+    &exclude=etcd-override-1&exclude=etcd-override-readiness-1\
+    &exclude=etcd-override-2&exclude=etcd-override-readiness-2";
 /// Size limit for a response's status line and headers, far above an apiserver's 300 or so bytes.
 const MAX_HEAD_BYTES: usize = 16 << 10;
 /// Bodies above this size are ignored. That is ample: a failing `/readyz` returns 2 to 4 KiB.
@@ -40,44 +47,29 @@ pub(super) struct Answer {
     pub(super) failed_check: Option<String>,
 }
 
-/// Sends the request, and closes the connection after the answer.
+/// Asks for the readiness, and closes the connection after the answer.
 pub(super) async fn get_readyz(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     probe: &ProbeRequest,
     authorization: Option<HeaderValue>,
 ) -> Result<Answer, ProbeOutcome> {
-    let mut request = Request::get("/readyz")
-        .header(HOST, probe.endpoint.to_string())
-        .header(USER_AGENT, AGENT)
-        .header(ACCEPT, "*/*")
-        .body(Empty::<Bytes>::new())
-        .map_err(|error| ProbeOutcome::LocalError(error.to_string()))?;
-    request
-        .headers_mut()
-        .extend(authorization.map(|value| (AUTHORIZATION, value)));
     let (mut sender, connection) = http1::Builder::new()
         .max_buf_size(MAX_HEAD_BYTES)
         .handshake(TokioIo::new(stream))
         .await
         .map_err(|error| outcome::of_http1(&error))?;
 
-    let response = sender.send_request(request);
     let mut answer = pin!(async {
-        let response = within(probe.limits.answer, response)
-            .await
-            .ok_or(ProbeOutcome::AnswerTimedOut)?
-            .map_err(|error| outcome::of_http1(&error))?;
-        let (status, mut failed_check) = (response.status(), None);
-        // Read the body only for a 500, the only status with which `/readyz` lists failed checks.
-        if status == StatusCode::INTERNAL_SERVER_ERROR {
-            let body = Limited::new(response.into_body(), MAX_BODY_BYTES).collect();
-            if let Ok(Ok(body)) = timeout(BODY_TIMEOUT, body).await {
-                failed_check = main_failed_check(&body.to_bytes());
-            }
+        let mut get = async |path| get(&mut sender, path, probe, authorization.clone()).await;
+        let (mut status, mut body) = get(WITHOUT_OVERRIDES).await?;
+        if status == StatusCode::OK && body.contains("[+]etcd-override-0 excluded") {
+            (status, body) = get("/readyz").await?;
         }
         Ok(Answer {
             status,
-            failed_check,
+            // Only a 500 lists failed checks.
+            failed_check: main_failed_check(body.as_bytes())
+                .filter(|_| status == StatusCode::INTERNAL_SERVER_ERROR),
         })
     });
     let ended = tokio::select! {
@@ -88,6 +80,40 @@ pub(super) async fn get_readyz(
     // If the request fails, prefer the connection's error, which is more specific.
     let precise = ended.err().map(|error| outcome::of_http1(&error));
     answer.await.map_err(|error| precise.unwrap_or(error))
+}
+
+/// Returns the status, and the list of checks if that arrives in time.
+async fn get(
+    sender: &mut http1::SendRequest<Empty<Bytes>>,
+    path: &str,
+    probe: &ProbeRequest,
+    authorization: Option<HeaderValue>,
+) -> Result<(StatusCode, String), ProbeOutcome> {
+    let mut request = Request::get(path)
+        .header(HOST, probe.endpoint.to_string())
+        .header(USER_AGENT, AGENT)
+        .header(ACCEPT, "*/*")
+        .body(Empty::new())
+        .map_err(|error| ProbeOutcome::LocalError(error.to_string()))?;
+    request
+        .headers_mut()
+        .extend(authorization.map(|value| (AUTHORIZATION, value)));
+    let exchange = async {
+        sender.ready().await?;
+        sender.send_request(request).await
+    };
+    let response = within(probe.limits.answer, exchange)
+        .await
+        .ok_or(ProbeOutcome::AnswerTimedOut)?
+        .map_err(|error| outcome::of_http1(&error))?;
+    let (status, mut checks) = (response.status(), String::new());
+    if matches!(status, StatusCode::OK | StatusCode::INTERNAL_SERVER_ERROR) {
+        let body = Limited::new(response.into_body(), MAX_BODY_BYTES).collect();
+        if let Ok(Ok(body)) = timeout(BODY_TIMEOUT, body).await {
+            checks = String::from_utf8_lossy(&body.to_bytes()).into_owned();
+        }
+    }
+    Ok((status, checks))
 }
 
 /// The most relevant failed check in the body of `/readyz`. etcd takes priority over a shutdown,

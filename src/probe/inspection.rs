@@ -27,6 +27,8 @@ use crate::world::{ANSWER_TIMEOUT, Net};
 pub(crate) struct Inspection {
     /// What is wrong with the certificate, apart from its validity period.
     pub(crate) rejection: Option<String>,
+    /// Whether the CA has signed the certificate, whatever names it covers.
+    pub(crate) is_signed: bool,
     /// Why the certificate is outside its validity period.
     pub(crate) validity_problem: Option<String>,
     pub(crate) remaining_validity: Option<Duration>,
@@ -101,7 +103,9 @@ impl Trust {
             .get(DATE)
             .and_then(|date| httpdate::parse_http_date(date.to_str().ok()?).ok());
         let chain = chain.lock().clone();
-        let (rejection, validity_problem) = match self.verify(&chain, name) {
+        let verified = self.verify(&chain, name);
+        let is_signed = matches!(verified, Ok(_) | Err(ProbeOutcome::WrongName(_)));
+        let (rejection, validity_problem) = match verified {
             Ok(expired) => (None, self.validity_problem(&chain).filter(|_| expired)),
             Err(ProbeOutcome::Untrusted(reason) | ProbeOutcome::WrongName(reason)) => {
                 (Some(reason), None)
@@ -115,6 +119,7 @@ impl Trust {
         };
         Ok(Inspection {
             rejection,
+            is_signed,
             validity_problem,
             remaining_validity: self.remaining_validity(&chain),
             names: names(&chain).unwrap_or_default(),

@@ -38,16 +38,17 @@ mod timeout;
 mod trust;
 mod verify;
 
-pub(crate) use chain_limit::LimitedVerifier;
 pub use dial::dial;
 pub use http::main_failed_check;
 use http::{HTTP1, HTTP2, Http2Pings};
 pub(crate) use inspection::Inspection;
+pub(crate) use outcome::tls_rejection;
 use read_limit::LimitedStream;
 use refusals::Refusals;
 use timeout::within;
 pub use trust::Trust;
-pub(crate) use trust::{crypto_provider, with_identity};
+pub(crate) use trust::crypto_provider;
+pub(crate) use verify::CaBundle;
 use verify::Chain;
 
 /// How long to remember that an endpoint rejects anonymous probes. The prober then tries without

@@ -44,6 +44,17 @@ pub(super) fn of_tls(error: &rustls::Error) -> ProbeOutcome {
     }
 }
 
+/// Why one side has rejected the other in a handshake; [`None`] if the connection has failed instead.
+pub(crate) fn tls_rejection(error: &io::Error) -> Option<String> {
+    let error = tls_error(error)?;
+    Some(match of_tls(error) {
+        ProbeOutcome::Untrusted(reason) | ProbeOutcome::WrongName(reason) => {
+            format!("the certificate is rejected: {reason}")
+        }
+        _ => error.to_string(),
+    })
+}
+
 fn of_certificate(error: &CertificateError) -> ProbeOutcome {
     match error {
         CertificateError::NotValidForName => {
@@ -57,6 +68,12 @@ fn of_certificate(error: &CertificateError) -> ProbeOutcome {
         CertificateError::BadSignature => ProbeOutcome::Untrusted(format!(
             "{error}, as if another CA with the same name had signed it"
         )),
+        // client-go accepts such a certificate, but webpki has no option for that.
+        CertificateError::Other(other) if other.0.downcast_ref() == Some(&webpki::Error::CaUsedAsEndEntity) => {
+            ProbeOutcome::Untrusted(
+                "the serving certificate has CA:TRUE, which prismesh cannot verify; issue it again with basicConstraints=CA:FALSE".to_owned(),
+            )
+        }
         _ => ProbeOutcome::Untrusted(bounded(error)),
     }
 }

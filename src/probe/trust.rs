@@ -5,22 +5,19 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Context as _, Result};
 use data_encoding::HEXLOWER;
 use hyper::header::HeaderValue;
-use rustls::RootCertStore;
-use rustls::client::{ClientConfig, Resumption, WantsClientCert, WebPkiServerVerifier};
+use rustls::client::{ClientConfig, Resumption, WantsClientCert};
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::pki_types::{ServerName, UnixTime};
 use rustls::time_provider::TimeProvider;
 use sha2::{Digest as _, Sha256};
 use tokio_rustls::TlsConnector;
 
 use super::outcome;
 use super::verify::{CaBundle, Chain, ChainRecorder, describe_invalidity, not_after, verify_chain};
-use crate::config::{Config, ca};
+use crate::config::Config;
 use crate::engine::event::{Certificate, ProbeOutcome};
 use crate::support::mutex::Mutex;
 use crate::world::WallClock;
@@ -44,38 +41,23 @@ impl Trust {
     /// The TLS library rejects the CA or the server name.
     pub fn new(wall: Arc<dyn WallClock>, config: &Config) -> Result<Trust> {
         let ca = config.ca.as_ref().map(String::as_bytes);
-        let mut trust = Trust::of_client(wall, ca, None, &config.server_name)?;
+        let mut trust = Trust::of_client(wall, ca, &config.server_name)?;
         trust.token.clone_from(&config.probe_token);
         Ok(trust)
     }
 
-    /// Builds the TLS settings for an arbitrary client. The CA, the certificate and its key are
-    /// PEM.
+    /// Builds the TLS settings for an anonymous client. The CA is PEM.
     pub(crate) fn of_client(
         wall: Arc<dyn WallClock>,
         ca: Option<&[u8]>,
-        identity: Option<&(Vec<u8>, Vec<u8>)>,
         name: &str,
     ) -> Result<Trust> {
         let provider = crypto_provider();
-        let ca = ca.map(|pem| parse_ca(pem, &provider)).transpose()?;
+        let ca = ca
+            .map(|pem| CaBundle::parse(pem, provider.clone()).map(Arc::new))
+            .transpose()?;
         let server_name = server_name(name)?;
-        let builder = config_builder(&provider, &wall)?;
-        let mut client_config = match identity {
-            Some((certificates, key)) => {
-                let key = PrivateKeyDer::from_pem_slice(key)
-                    .map_err(|_| anyhow!("the client key is not PEM"))?;
-                let chain = CertificateDer::pem_slice_iter(certificates).map_while(Result::ok);
-                with_identity(builder, chain.collect(), key).map_err(|error| {
-                    let problem = match error {
-                        rustls::Error::General(_) => "its algorithm is not supported",
-                        _ => "there is no certificate for it",
-                    };
-                    anyhow!("the client key cannot be used: {problem}")
-                })?
-            }
-            None => builder.with_no_client_auth(),
-        };
+        let mut client_config = config_builder(&provider, &wall)?.with_no_client_auth();
         // Disable session resumption, so that the server presents its certificate every time.
         client_config.resumption = Resumption::disabled();
         Ok(Trust {
@@ -242,34 +224,6 @@ fn config_builder(
 fn server_name(text: &str) -> Result<ServerName<'static>> {
     ServerName::try_from(text.to_owned())
         .with_context(|| format!("no certificate can cover {text:?}"))
-}
-
-fn parse_ca(pem: &[u8], provider: &Arc<CryptoProvider>) -> Result<Arc<CaBundle>> {
-    let certificates = ca::parse(pem)?;
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(certificates.clone());
-    let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider.clone());
-    Ok(Arc::new(CaBundle {
-        verifier: verifier.build()?,
-        certificates,
-        provider: provider.clone(),
-    }))
-}
-
-/// Like rustls's `with_client_auth_cert`, but also allows X.509 v1 client certificates, which
-/// apiservers accept but rustls cannot parse.
-pub(crate) fn with_identity(
-    builder: rustls::ConfigBuilder<ClientConfig, WantsClientCert>,
-    chain: Vec<CertificateDer<'static>>,
-    key: PrivateKeyDer<'static>,
-) -> Result<ClientConfig, rustls::Error> {
-    use rustls::Error::{InconsistentKeys, NoCertificatesPresented};
-    let key = builder.crypto_provider().key_provider.load_private_key(key);
-    let identity = CertifiedKey::new(chain, key?);
-    match identity.keys_match() {
-        Err(error @ (InconsistentKeys(_) | NoCertificatesPresented)) => Err(error),
-        _ => Ok(builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity)))),
-    }
 }
 
 /// Adapts `WallClock` to rustls, so that tests can control the time of verification.

@@ -18,17 +18,31 @@ use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, Sign
 use x509_parser::prelude::{ASN1Time, FromDer as _, X509Certificate};
 
 use super::chain_limit;
+use crate::config::ca;
 use crate::support::mutex::Mutex;
 
 /// The certificates of a CA file.
 #[derive(Debug)]
-pub(super) struct CaBundle {
-    pub(super) verifier: Arc<WebPkiServerVerifier>,
+pub(crate) struct CaBundle {
+    verifier: Arc<WebPkiServerVerifier>,
     pub(super) certificates: Vec<CertificateDer<'static>>,
-    pub(super) provider: Arc<CryptoProvider>,
+    provider: Arc<CryptoProvider>,
 }
 
 impl CaBundle {
+    pub(crate) fn parse(pem: &[u8], provider: Arc<CryptoProvider>) -> anyhow::Result<CaBundle> {
+        let certificates = ca::parse(pem)?;
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(certificates.clone());
+        let verifier =
+            WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider.clone());
+        Ok(CaBundle {
+            verifier: verifier.build()?,
+            certificates,
+            provider,
+        })
+    }
+
     /// Verifies an accepted chain again, using only the CA certificates that are valid at `now`.
     /// This detects an expired CA, which rustls misses because it does not check a trust anchor's
     /// dates.
@@ -57,6 +71,48 @@ impl CaBundle {
                 .verify_server_cert(end_entity, intermediates, server_name, &[], now)
                 .is_ok()
         })
+    }
+}
+
+/// The complete verification, for a client that sends credentials.
+impl ServerCertVerifier for CaBundle {
+    fn verify_server_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        server_name: &ServerName<'_>,
+        _: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        if self.certificates.iter().any(|known| known == end_entity) {
+            return verify_bundled(end_entity, server_name, now)
+                .map(|()| ServerCertVerified::assertion());
+        }
+        let intermediates = chain_limit::limited(intermediates);
+        self.verifier
+            .verify_server_cert(end_entity, intermediates, server_name, &[], now)
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        cert: &CertificateDer<'_>,
+        dss: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.verifier.verify_tls12_signature(message, cert, dss)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        cert: &CertificateDer<'_>,
+        dss: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.verifier.verify_tls13_signature(message, cert, dss)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.verifier.supported_verify_schemes()
     }
 }
 
@@ -134,12 +190,9 @@ pub(super) fn verify_chain(
         return Ok(is_outside_validity(end_entity, now));
     };
     let intermediates = chain_limit::limited(intermediates);
-    let verify_at = |time| match bundle.certificates.iter().any(|known| known == end_entity) {
-        true => verify_bundled(end_entity, server_name, time),
-        false => bundle
-            .verifier
-            .verify_server_cert(end_entity, intermediates, server_name, &[], time)
-            .map(drop),
+    let verify_at = |time| {
+        let verified = bundle.verify_server_cert(end_entity, intermediates, server_name, &[], time);
+        verified.map(drop)
     };
     Ok(
         verify_ignoring_validity(verify_at, now, end_entity, intermediates)?

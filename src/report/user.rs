@@ -1,25 +1,26 @@
 //! The user that runs the agent.
 //!
-//! Accounts are read from `/etc/passwd` and `/etc/group`. The C library's functions would load the
+//! Accounts are read from `/etc/passwd`. The C library's functions would load the
 //! machine's NSS modules, which can crash a statically linked program.
 
-use std::fs;
+use std::io::ErrorKind;
 
 use anyhow::{Context as _, ensure};
 
 use crate::protection::verdict::Finding;
+use crate::world::real::read_file;
 
 /// The account that the packages create.
 const ACCOUNT: &str = "prismesh";
 /// The default UID of prismesh's container image. Many other images use it too.
 const IMAGE_USER: u32 = 65_532;
+/// Room for a million accounts.
+const MAX_PASSWD_BYTES: usize = 64 << 20;
 
-/// The UID and GID of the `prismesh` account.
-pub(crate) fn service_account() -> anyhow::Result<(u32, u32)> {
-    let mut accounts = entries("/etc/passwd").into_iter();
-    let account = accounts.find(|(name, ..)| name == ACCOUNT);
-    let ids = account.and_then(|(_, user, group)| Some((user, group.parse().ok()?)));
-    ids.with_context(|| format!("/etc/passwd has no user {ACCOUNT}; run `systemd-sysusers`"))
+/// The UID and GID of the `prismesh` account, if that exists.
+pub(crate) fn service_account() -> anyhow::Result<Option<(u32, u32)>> {
+    let account = accounts()?.into_iter().find(|(name, ..)| name == ACCOUNT);
+    Ok(account.map(|(_, user, group)| (user, group)))
 }
 
 /// Fails if other programs probably share this UID. The firewall rules identify the agent by its
@@ -27,8 +28,7 @@ pub(crate) fn service_account() -> anyhow::Result<(u32, u32)> {
 /// the redirect active, even if the agent is dead.
 pub(crate) fn check_is_dedicated(user: u32) -> anyhow::Result<()> {
     const NOBODY: u32 = 65_534;
-    let accounts = entries("/etc/passwd");
-    let names = accounts.iter().filter(|(_, id, _)| *id == user).count();
+    let names = accounts()?.iter().filter(|(_, id, _)| *id == user).count();
     ensure!(
         ![0, IMAGE_USER, NOBODY].contains(&user) && names <= 1,
         "the agent's user {user} is shared with other programs, which could turn the redirect on while the agent \
@@ -54,17 +54,19 @@ pub(crate) fn check_is_uncommon(user: u32) -> anyhow::Result<()> {
     .into())
 }
 
-/// Parses `/etc/passwd` or `/etc/group` into (name, ID, fourth field). The fourth field is a user's
-/// primary GID, or a group's member list.
-pub(crate) fn entries(path: &str) -> Vec<(String, u32, String)> {
+/// The name, UID and GID of each account. A container may have no such file.
+fn accounts() -> anyhow::Result<Vec<(String, u32, u32)>> {
     let entry = |line: &str| match line.split(':').collect::<Vec<_>>()[..] {
-        [name, _, id, fourth, ..] => Some((name.to_owned(), id.parse().ok()?, fourth.to_owned())),
+        [name, _, user, group, ..] => {
+            Some((name.to_owned(), user.parse().ok()?, group.parse().ok()?))
+        }
         _ => None,
     };
+    let file = match read_file("/etc/passwd".as_ref(), MAX_PASSWD_BYTES) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+        read => read.context("cannot read /etc/passwd")?,
+    };
     // A user's full name can have another encoding than UTF-8.
-    let text = fs::read(path).unwrap_or_default();
-    String::from_utf8_lossy(&text)
-        .lines()
-        .filter_map(entry)
-        .collect()
+    let text = String::from_utf8_lossy(&file);
+    Ok(text.lines().filter_map(entry).collect())
 }

@@ -16,3 +16,5 @@ mod redirect;
 #[cfg(test)]
 mod samples;
 pub(crate) mod service;
+
+pub use kubernetes::fuzz as fuzz_kubeconfig;

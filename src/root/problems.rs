@@ -3,6 +3,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use anyhow::Result;
 use tokio::sync::{Notify, watch};
@@ -30,6 +31,8 @@ pub(super) enum Topic {
     Repair,
     Endpoint,
     Excluded,
+    KubeProxy,
+    SharedAddress,
     Hosts,
     ControlPlane,
     Connections,
@@ -42,6 +45,7 @@ pub(super) struct Problems {
     check: RefCell<Option<PathCheck>>,
     counts: Cell<Counts>,
     pods: RefCell<Option<PodStatus>>,
+    steering_ends: Cell<Option<Duration>>,
     report: watch::Sender<RootReport>,
     reconcile_ended: Notify,
 }
@@ -85,8 +89,11 @@ impl Problems {
         self.counts.set(counts);
     }
 
-    pub(super) fn set_pods(&self, pods: Option<PodStatus>) {
+    /// `steering_ends` is the uptime at which the first rule of a steered pod expires.
+    pub(super) fn publish_pods(&self, pods: Option<PodStatus>, steering_ends: Option<Duration>) {
         self.pods.replace(pods);
+        self.steering_ends.set(steering_ends);
+        self.update_report();
     }
 
     /// Whether, at the last check, a test connection to the load balancer's address reached an
@@ -125,6 +132,7 @@ impl Problems {
             check: self.check.borrow().clone(),
             counts: self.counts.get(),
             pods: self.pods.borrow().clone(),
+            steering_ends: self.steering_ends.get(),
         };
         // Send only changes, so that the agent is not woken after every reconcile.
         if report != *self.report.borrow() {

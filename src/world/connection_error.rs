@@ -11,6 +11,8 @@ use std::io;
 
 use rustix::io::Errno;
 
+use super::shortage::is_shortage;
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ConnectionError {
     /// The other side refused, reset or closed the connection.
@@ -42,12 +44,7 @@ fn of_errno(errno: Errno, error: &io::Error) -> ConnectionError {
         | Errno::NOTCONN
         | Errno::PIPE => ConnectionError::Refused,
         Errno::TIMEDOUT => ConnectionError::TimedOut,
-        Errno::MFILE
-        | Errno::NFILE
-        | Errno::ADDRINUSE
-        | Errno::NOBUFS
-        | Errno::NOMEM
-        | Errno::AGAIN => ConnectionError::Local(described(errno, error)),
+        _ if is_shortage(error) => ConnectionError::Local(described(errno, error)),
         // Any other error may be specific to one destination: EPERM and EACCES (a firewall, a
         // prohibit route), ENETUNREACH, EHOSTUNREACH, EINVAL (a blackhole route), ENETDOWN,
         // EAFNOSUPPORT, EADDRNOTAVAIL (no address of this family), and so on.

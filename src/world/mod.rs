@@ -119,7 +119,7 @@ pub trait Datagram: Send + Sync {
     /// There is no route.
     fn source_address_for(&self, to: SocketAddr) -> io::Result<IpAddr>;
 
-    /// Whether `ip` is a local address. The default implementation misses secondary addresses, so
+    /// Whether `ip` is known to be a local address. The default implementation misses secondary addresses, so
     /// it suits only simulated machines.
     fn is_own_address(&self, ip: IpAddr) -> bool {
         let source = self.source_address_for(SocketAddr::new(ip, 9));

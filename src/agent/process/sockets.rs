@@ -35,6 +35,7 @@ impl SocketError {
             Protocol::Tcp
         };
         match holders_of(protocol, self.addr)
+            .unwrap_or_default()
             .and_then(|holders| holders.into_iter().max_by_key(|holder| holder.pid))
         {
             Some(holder) if holder.pid == std::process::id() => "two settings name it; ".into(),

@@ -68,7 +68,7 @@ impl admin::Backend for SharedState {
             let engine = self.engine_status().await?;
             let config = self.config.load();
             let verdict = self.verdict(&engine);
-            let pods = self.conditions.lock().root.pods.clone();
+            let pods = self.conditions.lock().root.current_pods();
             // Refresh the verdict that gossip and `/readyz` publish, so that they agree with this
             // response.
             self.verdict_wanted.notify_one();

@@ -107,8 +107,7 @@ impl SharedState {
         conditions.root.counts.export(metrics);
         conditions
             .root
-            .pods
-            .clone()
+            .current_pods()
             .unwrap_or_default()
             .export(metrics);
     }

@@ -22,6 +22,9 @@ pub(crate) struct RootReport {
     pub(crate) counts: Counts,
     /// Counts of this node's pods by state; [`None`] without the setting `steer-pods`.
     pub(crate) pods: Option<PodStatus>,
+    /// The machine's [`uptime`] at which the first of the steered pods' rules expires.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) steering_ends: Option<Duration>,
 }
 
 /// Counts of the connection resets and redirect repairs made since the root service started.
@@ -95,6 +98,16 @@ impl PathCheck {
 }
 
 impl RootReport {
+    /// The counts of pods. Rules that a stalled root service may not have renewed do not count.
+    pub(crate) fn current_pods(&self) -> Option<PodStatus> {
+        let mut pods = self.pods.clone()?;
+        if self.steering_ends.is_some_and(|end| uptime() > Some(end)) {
+            pods.uncovered += pods.steered;
+            pods.steered = 0;
+        }
+        Some(pods)
+    }
+
     /// The result and age of the root service's last check that clients reach the agent. A check
     /// made for a different configuration counts as missing.
     pub(crate) fn check_for(&self, config: &Config) -> LastPathCheck {

@@ -131,16 +131,23 @@ pub(crate) async fn follow(
 async fn read_patiently(store: &dyn Store, path: &Path) -> io::Result<Vec<u8>> {
     loop {
         match read(store, path).await {
-            Err(error)
-                if is_shortage(&error)
-                    || error.kind() == io::ErrorKind::TimedOut
-                    || error.raw_os_error() == Some(libc::EIO) =>
-            {
+            Err(error) if !is_about_file(&error) => {
                 warn!(path = %path.display(), %error, "cannot read the learnt addresses yet");
                 tokio::time::sleep(READ_RETRY_DELAY).await;
             }
             result => return result,
         }
+    }
+}
+
+/// Whether a read has failed because the file is absent, forbidden or no valid file.
+fn is_about_file(error: &io::Error) -> bool {
+    use libc::{EACCES, ELOOP, ENAMETOOLONG, ENOENT, ENOTDIR, ENXIO, EPERM};
+    match error.raw_os_error() {
+        Some(errno) => {
+            [EACCES, ELOOP, ENAMETOOLONG, ENOENT, ENOTDIR, ENXIO, EPERM].contains(&errno)
+        }
+        None => !is_shortage(error) && error.kind() != io::ErrorKind::TimedOut,
     }
 }
 
@@ -213,7 +220,7 @@ mod tests {
     #[tokio::test(crate = "lab::virtual_time")]
     async fn the_baseline_outlasts_a_failed_read_and_other_news() {
         let disk = Disk::default();
-        *disk.read_errors.lock().unwrap() = vec![libc::EIO, libc::EMFILE];
+        *disk.read_errors.lock().unwrap() = vec![libc::EIO, libc::EMFILE, libc::ESTALE];
         let file = file_after_news(disk, r#"{"baseline": ["10.0.0.1:6443"]}"#).await;
         assert!(file.contains("10.0.0.1") && file.contains("10.0.0.7"));
     }

@@ -31,6 +31,8 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use zeroize::Zeroizing;
 
+use crate::support::text::decode;
+
 /// Maximum number of keys in a keyring. A rotation needs two.
 pub(crate) const MAX_KEYS: usize = 8;
 
@@ -479,16 +481,9 @@ struct Lines {
 
 impl Lines {
     fn parse(file: &[u8]) -> Result<Lines, KeyringError> {
-        let text = std::str::from_utf8(file).map_err(|error| {
-            let line = 1 + file
-                .iter()
-                .take(error.valid_up_to())
-                .filter(|byte| **byte == b'\n')
-                .count();
-            KeyringError {
-                line,
-                problem: KeyringProblem::NotText,
-            }
+        let text = decode(file).map_err(|error| KeyringError {
+            line: error.line,
+            problem: KeyringProblem::NotText,
         })?;
         let mut lines = Lines { keys: Vec::new() };
         for (index, line) in text.lines().enumerate() {

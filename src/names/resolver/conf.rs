@@ -2,6 +2,7 @@
 
 use std::io::{self, Read};
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV6};
+use std::time::Duration;
 
 use hickory_resolver::proto::rr::Name;
 use nix::net::if_::if_nametoindex;
@@ -12,12 +13,19 @@ const MAX_SEARCH_DOMAINS: usize = 32;
 // The same limits on `nameserver` lines and `ndots` as in Go's and glibc's resolvers.
 const MAX_SERVERS: usize = 3;
 const MAX_NDOTS: usize = 15;
+// The default and the limit of `timeout`, in seconds, as in glibc.
+const DEFAULT_TIMEOUT: u64 = 5;
+const MAX_TIMEOUT: u64 = 30;
+/// The first attempt is brief, so that a silent server costs little.
+const MAX_FIRST_TIMEOUT: u64 = 2;
 
 #[derive(Debug)]
 pub(super) struct Conf {
     pub(super) servers: Vec<SocketAddr>,
     domains: Vec<Name>,
     ndots: usize,
+    /// How many seconds clients wait for each server.
+    timeout: u64,
     /// Use TCP only.
     pub(super) use_vc: bool,
 }
@@ -30,6 +38,7 @@ impl Conf {
             servers: Vec::new(),
             domains: Vec::new(),
             ndots: 1,
+            timeout: DEFAULT_TIMEOUT,
             use_vc: false,
         };
         let mut domains = None;
@@ -70,10 +79,26 @@ impl Conf {
                     .parse()
                     .map_or(self.ndots, |dots: usize| dots.min(MAX_NDOTS));
             }
+            ("timeout", seconds) => {
+                self.timeout = seconds
+                    .parse()
+                    .unwrap_or(self.timeout)
+                    .clamp(1, MAX_TIMEOUT);
+            }
             ("use-vc", _) => self.use_vc = true,
-            // This resolver ignores other options, such as `timeout`, `attempts` and `rotate`.
+            // This resolver ignores other options, such as `attempts` and `rotate`.
             _ => {}
         }
+    }
+
+    /// The time for each server in the first and the second attempt. The first is never longer than
+    /// that of clients, and the second never shorter.
+    pub(super) fn timeouts(&self) -> [Duration; 2] {
+        [
+            self.timeout.min(MAX_FIRST_TIMEOUT),
+            self.timeout.max(DEFAULT_TIMEOUT),
+        ]
+        .map(Duration::from_secs)
     }
 
     /// Expands `name` with the search domains into the fully qualified names to query, in order.
@@ -182,6 +207,10 @@ mod tests {
             conf(b"options edns0 trust-ad no-such:1\noptions use-vc no-aaaa ndots:99 timeout:x\n");
         assert!(read.use_vc);
         assert_eq!(read.ndots, MAX_NDOTS);
+        for (option, seconds) in [("x", [2, 5]), ("0", [1, 5]), ("9", [2, 9]), ("99", [2, 30])] {
+            let read = conf(format!("options timeout:{option}").as_bytes());
+            assert_eq!(read.timeouts(), seconds.map(Duration::from_secs));
+        }
         assert_eq!(conf(b"options ndots:x ndots: rotate").ndots, 1);
     }
 

@@ -14,6 +14,7 @@ use tokio::time::timeout;
 
 use super::conf::Conf;
 use crate::world::address::wildcard_for;
+use crate::world::shortage::is_shortage;
 
 /// The rest of a longer answer is ignored. This holds about 500 IPv4 addresses.
 const MAX_ANSWER_BYTES: usize = 8 << 10;
@@ -34,6 +35,10 @@ pub(super) async fn ask(conf: &Conf, query: Query, limit: Duration) -> io::Resul
         };
         match answer.and_then(records) {
             Ok(records) => return Ok(records),
+            Err(NetError::Io(error)) if is_shortage(&error) => {
+                let errno = error.raw_os_error().map(io::Error::from_raw_os_error);
+                return Err(errno.unwrap_or(error.kind().into()));
+            }
             Err(error) => errors.push(format!("{}: {error}", server.ip())),
         }
     }

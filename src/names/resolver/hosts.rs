@@ -4,7 +4,7 @@ use std::io::{self, BufRead as _, Read as _};
 use std::net::IpAddr;
 
 /// The size limit is high because some hosts files hold blocklists of many megabytes.
-const MAX_HOSTS_BYTES: u64 = 256 << 20;
+pub(crate) const MAX_HOSTS_BYTES: usize = 256 << 20;
 const MAX_LINE_BYTES: u64 = 64 << 10;
 
 /// The addresses of one name in a hosts file. Invalid lines are skipped.
@@ -20,7 +20,7 @@ pub(super) fn find_addresses(name: &[u8], mut file: impl io::BufRead) -> io::Res
         if length == 0 {
             return Ok(addresses);
         }
-        read += length as u64;
+        read += length;
         addresses.extend(address_for(name, &line).filter(|address| !addresses.contains(address)));
     }
     Err(io::Error::new(

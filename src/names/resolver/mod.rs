@@ -10,11 +10,13 @@ use std::io::{self, BufReader};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
+use futures_util::stream::{FuturesOrdered, StreamExt as _};
 use hickory_resolver::proto::op::Query;
 use hickory_resolver::proto::rr::{Name, Record, RecordType};
 use tokio::time::timeout;
 
 use crate::world::real::{on_own_thread, open_regular};
+use crate::world::shortage::is_shortage;
 use crate::world::{BoxFuture, Lookup, Resolver};
 
 mod conf;
@@ -22,7 +24,7 @@ mod exchange;
 mod hosts;
 
 use conf::Conf;
-pub(crate) use hosts::address_for;
+pub(crate) use hosts::{MAX_HOSTS_BYTES, address_for};
 
 pub(crate) const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// Lower bound for TTLs. Some load balancers' records have a TTL of 0, which would cause constant
@@ -30,13 +32,9 @@ pub(crate) const RESOLV_CONF: &str = "/etc/resolv.conf";
 const MIN_TTL: Duration = Duration::from_secs(5);
 /// Upper bound for TTLs, which limits how long a changed address can go unnoticed.
 pub(crate) const MAX_TTL: Duration = Duration::from_secs(300);
-/// The timeout per name server when a query is first sent.
-const FIRST_TIMEOUT: Duration = Duration::from_secs(2);
-/// The timeout per name server when a query is retried. This is Go's default DNS timeout.
-const SECOND_TIMEOUT: Duration = Duration::from_secs(5);
-/// The timeout for a whole look-up. It matches client-go's dial timeout (`tlsTransportCache.get` in
-/// transport/cache.go), which includes DNS.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
+/// If a query has no answer after this time, the query for the next search domain starts beside it.
+/// A silent name server then delays a look-up once, and not once for each domain.
+const SEARCH_DELAY: Duration = Duration::from_millis(250);
 /// Limits how many addresses a DNS answer can make the agent ping and the root service redirect.
 const MAX_ADDRESSES_PER_FAMILY: usize = 16;
 
@@ -47,6 +45,9 @@ pub(crate) enum LookupError {
     /// which other programs may still resolve.
     #[error("cannot read {0}: {1}")]
     Unreadable(&'static str, io::Error),
+    /// This process lacks a resource, which says nothing about the name either.
+    #[error("cannot ask the name servers: {0}")]
+    Shortage(io::Error),
     /// The name servers know no address for the name, or do not answer.
     #[error(transparent)]
     NoAddress(io::Error),
@@ -88,40 +89,43 @@ pub(crate) async fn ask_name_servers(
 ) -> Result<Lookup, LookupError> {
     let text = read(resolv_conf, conf::read).await?;
     let conf = Conf::parse(&text, conf::own_domain().as_deref());
-    let search = async {
-        let mut failure = io::Error::other("DNS has no address for it");
-        for candidate in conf.candidates(name)? {
-            match ask_both_families(&conf, &candidate)
-                .await
-                .map(|records| lookup(&records))
-            {
-                Ok(Some(lookup)) => return Ok(lookup),
-                Ok(None) => {}
-                Err(error) => failure = error,
+    let candidates = conf.candidates(name).map_err(LookupError::NoAddress)?;
+    let mut candidates = candidates.iter();
+    let mut queries = FuturesOrdered::new();
+    let mut failure = io::Error::other("DNS has no address for it");
+    loop {
+        queries.extend(candidates.next().map(|name| ask_both_families(&conf, name)));
+        match timeout(SEARCH_DELAY, queries.next()).await {
+            Ok(Some(Ok(records))) => {
+                if let Some(lookup) = lookup(&records) {
+                    return Ok(lookup);
+                }
             }
+            Ok(Some(Err(error))) if is_shortage(&error) => {
+                return Err(LookupError::Shortage(error));
+            }
+            Ok(Some(Err(error))) => failure = error,
+            Ok(None) => return Err(LookupError::NoAddress(failure)),
+            Err(_) => {}
         }
-        Err(failure)
-    };
-    let answer = timeout(LOOKUP_TIMEOUT, search).await;
-    answer
-        .unwrap_or_else(|elapsed| Err(elapsed.into()))
-        .map_err(LookupError::NoAddress)
+    }
 }
 
 async fn ask_both_families(conf: &Conf, name: &Name) -> io::Result<Vec<Record>> {
+    let [first_timeout, second_timeout] = conf.timeouts();
     let ask = |kind, limit| exchange::ask(conf, Query::query(name.clone(), kind), limit);
-    let ask_twice = async |kind| match ask(kind, FIRST_TIMEOUT).await {
+    let ask_twice = async |kind| match ask(kind, first_timeout).await {
         Ok(records) => Ok(records),
-        Err(_) => ask(kind, SECOND_TIMEOUT).await,
+        Err(_) => ask(kind, second_timeout).await,
     };
     let (v4, mut v6) = tokio::join!(
         ask_twice(RecordType::A),
-        ask(RecordType::AAAA, FIRST_TIMEOUT)
+        ask(RecordType::AAAA, first_timeout)
     );
     // Retry the AAAA query only if the name has no IPv4 address. Some firewalls drop all AAAA
     // queries, and a retry would then slow down every look-up.
     if v6.is_err() && v4.as_ref().is_ok_and(|records| lookup(records).is_none()) {
-        v6 = ask(RecordType::AAAA, SECOND_TIMEOUT).await;
+        v6 = ask(RecordType::AAAA, second_timeout).await;
     }
     match (v4, v6) {
         (Ok(v4), Ok(v6)) => Ok([v4, v6].concat()),

@@ -158,7 +158,7 @@ async fn a_server_without_the_certificates_key_does_not_pass_roots_check() {
             .with_cert_resolver(Arc::new(SingleCertAndKey::from(key)));
         let server = Server::tls(tls, Behaviour::Answers(status(200))).await;
         let wall = Arc::new(SystemClock);
-        let trust = Trust::of_client(wall, Some(ca.as_bytes()), None, "kubernetes").unwrap();
+        let trust = Trust::of_client(wall, Some(ca.as_bytes()), "kubernetes").unwrap();
         let found = trust.inspect(&RealNet, server.endpoint.addr(), None).await;
         let error = found.expect_err(name);
         assert_eq!(error.to_string(), "the TLS handshake failed", "{name}");

@@ -38,7 +38,10 @@ async fn the_request_is_a_valid_get_that_identifies_prismesh() {
     .await;
     Fixture::with_ca(&ca).outcome(server.endpoint).await;
     let request = server.requests().remove(0).to_lowercase();
-    assert!(request.starts_with("get /readyz http/1.1\r\n"), "{request}");
+    assert!(
+        request.starts_with("get /readyz?") && request.contains(" http/1.1\r\n"),
+        "{request}"
+    );
     assert!(
         request.contains(&format!("\r\nhost: {}\r\n", server.endpoint)),
         "{request}"
@@ -52,6 +55,36 @@ async fn the_request_is_a_valid_get_that_identifies_prismesh() {
         "{request}"
     );
     assert!(!request.contains("authorization"), "{request}");
+}
+
+#[tokio::test]
+async fn the_checks_of_a_second_etcd_run_only_after_the_others_have_passed() {
+    let ca = TestCa::new();
+    for (code, checks, requests) in [
+        (200, "[+]etcd ok", 1),
+        (500, "[-]etcd failed\n[+]etcd-override-0 excluded: ok", 1),
+        (200, "[+]etcd ok\n[+]etcd-override-0 excluded: ok", 2),
+    ] {
+        let answer = format!(
+            "HTTP/1.1 {code} -\r\nContent-Length: {}\r\n\r\n{checks}",
+            checks.len()
+        );
+        let server = Server::tls(
+            ca.server(&["kubernetes"], VALID).tls(),
+            Behaviour::Answers(answer),
+        )
+        .await;
+        assert_eq!(
+            Fixture::with_ca(&ca).outcome(server.endpoint).await,
+            answered(code)
+        );
+        let seen = server.requests();
+        let excludes: Vec<bool> = seen
+            .iter()
+            .map(|request| request.contains("exclude=etcd-override-0"))
+            .collect();
+        assert_eq!(excludes, [true, false][..requests], "{checks}");
+    }
 }
 
 #[tokio::test]

@@ -5,8 +5,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use anyhow::bail;
-use futures_util::future::join_all;
+use futures_util::future::try_join_all;
 
 use crate::config::HostPort;
 use crate::names::LookupError;
@@ -17,6 +16,7 @@ use crate::root::node::installers::HOSTED_DOMAINS;
 use crate::root::node::resolve::resolve;
 use crate::support::text::{list, printable};
 use crate::world::real::{RealNet, SystemClock};
+use crate::world::shortage::is_caused_by_shortage;
 
 /// Why an endpoint must not be redirected, and the remedy to show to the operator.
 pub(super) type Objection = (String, &'static str);
@@ -24,8 +24,8 @@ pub(super) type Objection = (String, &'static str);
 /// Why the checks have not approved an endpoint.
 pub(super) enum NoEndpoint {
     Refused(Objection),
-    /// This process cannot look a name up. That must not change the last decision.
-    Unchecked(LookupError),
+    /// This process cannot make a check. That must not change the last decision.
+    Unchecked(anyhow::Error),
 }
 
 impl From<Objection> for NoEndpoint {
@@ -36,6 +36,12 @@ impl From<Objection> for NoEndpoint {
 
 impl From<LookupError> for NoEndpoint {
     fn from(error: LookupError) -> NoEndpoint {
+        NoEndpoint::Unchecked(error.into())
+    }
+}
+
+impl From<anyhow::Error> for NoEndpoint {
+    fn from(error: anyhow::Error) -> NoEndpoint {
         NoEndpoint::Unchecked(error)
     }
 }
@@ -59,7 +65,10 @@ pub(super) fn excluded(addresses: &BTreeSet<SocketAddr>) -> Objection {
 /// Fails if the endpoint's name belongs to a provider of hosted control planes.
 pub(super) fn is_not_hosted(endpoint: &HostPort) -> Result<(), Objection> {
     let name = endpoint.host.to_string();
-    if HOSTED_DOMAINS.iter().any(|domain| name.ends_with(domain)) {
+    if HOSTED_DOMAINS
+        .iter()
+        .any(|domain| name.trim_end_matches('.').ends_with(domain))
+    {
         return Err((
             format!(
                 "{name} is a hosted control plane, whose provider replaces the apiservers and routes to them"
@@ -70,34 +79,38 @@ pub(super) fn is_not_hosted(endpoint: &HostPort) -> Result<(), Objection> {
     Ok(())
 }
 
-/// Fails if the load balancer at these addresses does not show an apiserver's certificate. Returns
-/// whether it has answered.
+/// Fails if the load balancer at these addresses does not show a certificate like those of the
+/// `apiservers`. Returns whether it has answered.
 pub(super) async fn load_balancer(
     ca: &[u8],
     endpoint: &HostPort,
     addresses: &[SocketAddr],
-) -> Result<bool, Objection> {
-    let name = endpoint.host.to_string();
-    let inspections = join_all(addresses.iter().map(|address| inspect(ca, *address, &name))).await;
+    apiservers: &[Inspection],
+) -> Result<bool, NoEndpoint> {
+    let inspections = inspect_all(ca, addresses, &endpoint.host.to_string()).await?;
     let Some(inspection) = inspections.into_iter().flatten().next() else {
         return Ok(false);
     };
-    if !inspection.names.contains(APISERVER_NAME) {
+    let is_of_apiserver = inspection.names.contains(APISERVER_NAME)
+        || apiservers
+            .iter()
+            .any(|apiserver| apiserver.names == inspection.names);
+    if !is_of_apiserver {
         let reason = format!(
-            "the certificate at {endpoint} lacks the name {APISERVER_NAME}, which an apiserver's usual certificate has"
+            "the certificate at {endpoint} is not that of an apiserver that answers, and lacks the name {APISERVER_NAME}"
         );
-        return Err((
+        return Err(NoEndpoint::Refused((
             reason,
             "if the load balancer terminates TLS, let it pass TLS through, or give --no-redirect. If the apiservers \
              themselves serve that certificate, name the endpoint in the setting `redirect`",
-        ));
+        )));
     }
     if let Some(problem) = inspection.rejection {
         let reason = format!("the certificate at {endpoint} is rejected: {problem}");
-        return Err((
+        return Err(NoEndpoint::Refused((
             reason,
             "check that this endpoint belongs to the node's cluster",
-        ));
+        )));
     }
     Ok(true)
 }
@@ -131,73 +144,108 @@ pub(super) async fn setting_covers_kubelet(
 }
 
 /// Fails if no apiserver answers at `addresses`, or if an apiserver's certificate is not valid for
-/// `name`. Clients of `endpoint` expect that name, so a redirect would break them.
+/// `name`. Clients of `endpoint` expect that name, so a redirect would break them. Returns the
+/// apiservers' certificates.
 pub(super) async fn apiservers(
     ca: &[u8],
     endpoint: &HostPort,
     name: &str,
     addresses: &[SocketAddr],
-) -> Result<(), Objection> {
+) -> Result<Vec<Inspection>, NoEndpoint> {
     if addresses.is_empty() {
         let reason =
             "found no address of the Service `kubernetes`, as with k0s or a hosted control plane";
-        return Err((reason.into(), LIST_APISERVERS));
+        return Err(NoEndpoint::Refused((reason.into(), LIST_APISERVERS)));
     }
-    let answers = join_all(
-        addresses
-            .iter()
-            .map(|address| check_apiserver(ca, *address)),
-    )
-    .await;
-    if let [Err(error), ..] = &answers[..]
-        && answers.iter().all(Result::is_err)
+    let (mut certificates, mut problems) = (Vec::new(), Vec::new());
+    for (address, answer) in addresses
+        .iter()
+        .zip(inspect_all(ca, addresses, name).await?)
     {
+        match answer {
+            Ok(Inspection {
+                rejection: Some(problem),
+                is_signed: true,
+                ..
+            }) => {
+                return Err(NoEndpoint::Refused((
+                    format!(
+                        "clients of {endpoint} would reject the apiserver at {address}: {problem}"
+                    ),
+                    "add the name to its certificate, or give --no-redirect",
+                )));
+            }
+            // Skip servers that are down or belong to another cluster: the agent sends them no clients.
+            Ok(Inspection {
+                rejection: Some(problem),
+                ..
+            }) => problems.push(format!("the certificate is rejected: {problem}")),
+            Err(error) => problems.push(format!("{error:#}")),
+            Ok(certificate) => certificates.push(certificate),
+        }
+    }
+    if let ([], [problem, ..]) = (&certificates[..], &problems[..]) {
         let reason = format!(
             "no apiserver answers at the addresses of the Service `kubernetes` ({}; at the first, {})",
             list(addresses),
-            printable(&format!("{error:#}"))
+            printable(problem)
         );
-        return Err((
+        return Err(NoEndpoint::Refused((
             reason,
             "if a firewall or a hosted control plane keeps this node from the apiservers, let it reach them \
              directly, or name them in the setting service-endpoints",
-        ));
+        )));
     }
-    // Skip servers that are down or belong to another cluster: the agent sends them no clients.
-    let answering = addresses
-        .iter()
-        .zip(answers)
-        .filter(|(_, answer)| answer.is_ok());
-    let inspections =
-        answering.map(async |(address, _)| (address, inspect(ca, *address, name).await));
-    for (address, inspection) in join_all(inspections).await {
-        if let Ok(as_client) = inspection
-            && let Some(problem) = as_client.rejection
-        {
-            let reason =
-                format!("clients of {endpoint} would reject the apiserver at {address}: {problem}");
-            return Err((
-                reason,
-                "add the name to its certificate, or give --no-redirect",
-            ));
+    Ok(certificates)
+}
+
+/// The certificates that the cluster's servers at `addresses` show a client of `name`. Servers that
+/// are down or belong to another cluster are left out.
+pub(super) async fn certificates(
+    ca: &[u8],
+    addresses: &[SocketAddr],
+    name: &str,
+) -> anyhow::Result<Vec<Inspection>> {
+    let answers = inspect_all(ca, addresses, name)
+        .await?
+        .into_iter()
+        .flatten();
+    Ok(answers.filter(|inspection| inspection.is_signed).collect())
+}
+
+/// Fails as a whole if this process lacks a resource, which says nothing about the servers.
+async fn inspect_all(
+    ca: &[u8],
+    addresses: &[SocketAddr],
+    name: &str,
+) -> anyhow::Result<Vec<anyhow::Result<Inspection>>> {
+    let trust = Trust::of_client(Arc::new(SystemClock), Some(ca), name)?;
+    let inspect = async |address: &SocketAddr| match trust.inspect(&RealNet, *address, None).await {
+        Err(error) if is_caused_by_shortage(&error) => {
+            Err(error.context(format!("cannot check {address}")))
+        }
+        answer => Ok(answer),
+    };
+    try_join_all(addresses.iter().map(inspect)).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_hosted_control_plane_is_known_by_its_name_in_each_region() {
+        for (name, is_hosted) in [
+            ("a.gr7.us-west-2.eks.amazonaws.com.", true),
+            ("a.us-west-2.api.aws", true),
+            ("a.gr7.cn-north-1.eks.amazonaws.com.cn", true),
+            ("a.cn-north-1.api.amazonwebservices.com.cn", true),
+            ("a.hcp.chinaeast2.cx.prod.service.azk8s.cn", true),
+            ("a.elb.us-west-2.amazonaws.com", false),
+            ("a.elb.cn-north-1.amazonaws.com.cn", false),
+        ] {
+            let endpoint = format!("{name}:443").parse().unwrap();
+            assert_eq!(is_not_hosted(&endpoint).is_err(), is_hosted, "{name}");
         }
     }
-    Ok(())
-}
-
-/// Whether an apiserver of the cluster answers at this address.
-pub(super) async fn is_apiserver(ca: &[u8], address: SocketAddr) -> bool {
-    check_apiserver(ca, address).await.is_ok()
-}
-
-async fn check_apiserver(ca: &[u8], address: SocketAddr) -> anyhow::Result<()> {
-    match inspect(ca, address, APISERVER_NAME).await?.rejection {
-        Some(problem) => bail!("the certificate is rejected: {problem}"),
-        None => Ok(()),
-    }
-}
-
-async fn inspect(ca: &[u8], address: SocketAddr, name: &str) -> anyhow::Result<Inspection> {
-    let trust = Trust::of_client(Arc::new(SystemClock), Some(ca), None, name)?;
-    trust.inspect(&RealNet, address, None).await
 }

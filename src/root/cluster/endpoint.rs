@@ -96,12 +96,12 @@ impl ClusterEndpoint {
             Redirected(_) | Listener => return None,
             OwnApiserver | LocalProxy(_) | Declined if has_pods => return None,
             OwnApiserver => Finding::warning(
-                "this node's clients use its own apiserver, so nothing is redirected here, and only pods benefit",
+                "this node's clients use a server on the node itself, such as its own apiserver, so nothing is redirected here, and only pods benefit",
                 PODS,
             ),
             LocalProxy(server) => Finding::unprotected(
                 format!(
-                    "this cluster's nodes have a local proxy at {server} already, so only pods benefit"
+                    "this node's clients have a local proxy at {server} already, so only pods benefit"
                 ),
                 PODS,
             ),

@@ -13,22 +13,18 @@ use serde::{Deserialize, Serialize};
 
 use self::checks::NoEndpoint;
 pub(crate) use self::endpoint::ClusterEndpoint;
-use self::endpoint::{LocatedServer, Location};
-use super::node::resolve::resolve;
+use self::endpoint::Location;
 use super::node::state::{Enrolment, File};
 use crate::config::{ConfiguredEndpoint, HostPort, Settings};
 use crate::engine::allowlist::Allowlist;
 use crate::engine::policy::MAX_SERVICE_ENDPOINTS;
-use crate::names::LookupError;
 use crate::protection::verdict::Finding;
-use crate::root::keys::secret::Shared;
-use crate::root::kubernetes::Kubeconfig;
 use crate::root::kubernetes::objects::Objects;
+use crate::root::kubernetes::{APISERVER_NAME, Kubeconfig};
 use crate::support::text::list;
-use crate::world::address::covers;
-use crate::world::real::is_own_address;
 
 mod checks;
+mod discovery;
 mod endpoint;
 mod own_apiserver;
 
@@ -63,6 +59,15 @@ pub(crate) struct Cluster {
     /// The `tls-server-name` in kubelet's kubeconfig. If it changes, the apiservers' certificates
     /// are checked again.
     pub(crate) tls_server_name: Option<String>,
+    /// The listed addresses that this node has too, apart from that of its own apiserver.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) shared: BTreeSet<SocketAddr>,
+    /// The server in kube-proxy's ConfigMap, if its connections to that server bypass the agent.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) stray_kube_proxy: Option<String>,
+    /// While nothing is redirected, a name that all apiservers' certificates cover.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) common_name: Option<String>,
 }
 
 /// How a list of apiservers relates to the saved one.
@@ -142,22 +147,83 @@ impl Cluster {
     }
 
     /// # Errors
-    /// This process cannot look a name up. The state is then incomplete, and must not be saved.
+    /// This process cannot make a check. The state is then incomplete, and must not be saved.
     pub(crate) async fn update(&mut self, inputs: &ClusterInputs<'_>) -> Result<()> {
+        let before = self.apiservers();
         self.follow_list(&inputs.objects.listed, inputs.operator);
-        let ca = &inputs.kubeconfig.ca;
-        self.own_apiserver = own_apiserver::find(self.own_apiserver, &self.listed, ca).await;
+        let published = inputs.objects.servers();
+        self.own_apiserver = own_apiserver::find(
+            self.own_apiserver,
+            &self.listed,
+            &published,
+            inputs.kubeconfig,
+        )
+        .await?;
+        self.shared = own_apiserver::held(self.listed.iter().copied())?;
+        let announced = inputs.operator.values("apiservers");
+        self.shared.retain(|address| {
+            Some(*address) != self.own_apiserver && !announced.contains(&address.to_string())
+        });
         self.cluster_ip = inputs.objects.cluster_ip.or(self.cluster_ip);
         self.endpoint = match self.find_endpoint(inputs).await {
             Ok(endpoint) => endpoint,
-            Err(NoEndpoint::Unchecked(error)) => return Err(error.into()),
+            Err(NoEndpoint::Unchecked(error)) => return Err(error),
             Err(NoEndpoint::Refused((reason, remedy))) => ClusterEndpoint::Refused {
                 reason,
                 remedy: remedy.to_owned(),
             },
         };
         self.tls_server_name = inputs.kubeconfig.tls_server_name();
+        self.stray_kube_proxy = self.find_stray_kube_proxy(inputs).await?;
+        if self.endpoint.redirect().is_some()
+            || matches!(self.endpoint, ClusterEndpoint::Refused { .. })
+        {
+            self.common_name = None;
+        } else if self.common_name.is_none() || self.apiservers() != before {
+            self.common_name = self
+                .find_common_name(inputs)
+                .await?
+                .or(self.common_name.take());
+        }
         Ok(())
+    }
+
+    /// A name that the apiservers' certificates were seen to cover.
+    pub(crate) fn verified_name(&self) -> Option<String> {
+        let redirected = self.endpoint.server().map(|server| server.host.to_string());
+        redirected.or(self.common_name.clone())
+    }
+
+    /// Fails if kube-proxy would lose the API with one server.
+    pub(crate) fn check_kube_proxy(&self) -> Result<(), Finding> {
+        let Some(server) = &self.stray_kube_proxy else {
+            return Ok(());
+        };
+        let endpoint = self.endpoint.redirect().unwrap_or("LOAD-BALANCER:PORT");
+        Err(Finding::degraded(
+            format!(
+                "kube-proxy's ConfigMap names {server}, which is not redirected, so kube-proxy fails with that server"
+            ),
+            format!(
+                "run `kubectl -n kube-system get configmap kube-proxy -o yaml | \
+                 sed 's|server: https://[^ \\\"]*|server: https://{endpoint}|' | kubectl replace -f - && \
+                 kubectl -n kube-system rollout restart daemonset kube-proxy`, or delete that ConfigMap if no kube-proxy runs"
+            ),
+        ))
+    }
+
+    /// Fails if this node cannot reach a listed apiserver, because it has the same address.
+    pub(crate) fn check_shared(&self) -> Result<(), Finding> {
+        if self.shared.is_empty() {
+            return Ok(());
+        }
+        Err(Finding::warning(
+            format!(
+                "the Service `kubernetes` lists {}, which this node has itself, although no apiserver here is seen to advertise it",
+                list(&self.shared)
+            ),
+            "if several machines share that address, as under Vagrant, give each apiserver an --advertise-address that only its machine has",
+        ))
     }
 
     /// Updates the apiserver addresses from `listed`, the endpoints of the Service `kubernetes`,
@@ -232,8 +298,12 @@ impl Cluster {
     /// Call this once a minute while the API answers. It measures time by counting calls, so that
     /// neither an API outage nor a clock jump can expire an address.
     pub(crate) async fn count_minute(&mut self, ca: &[u8]) {
-        self.age(async |address| checks::is_apiserver(ca, address).await)
-            .await;
+        // A check that this process cannot make must not expire an address either.
+        let may_answer = async |address| {
+            let certificates = checks::certificates(ca, &[address], APISERVER_NAME).await;
+            !certificates.is_ok_and(|found| found.is_empty())
+        };
+        self.age(may_answer).await;
     }
 
     async fn age(&mut self, answers: impl AsyncFn(SocketAddr) -> bool) {
@@ -249,200 +319,6 @@ impl Cluster {
         join_all(checks).await;
         self.departed
             .retain(|_, minutes| *minutes < MAX_SILENT_MINUTES);
-    }
-
-    async fn find_endpoint(
-        &self,
-        inputs: &ClusterInputs<'_>,
-    ) -> Result<ClusterEndpoint, NoEndpoint> {
-        let ClusterInputs {
-            enrolment,
-            kubeconfig,
-            operator,
-            objects,
-        } = inputs;
-        // Refuse OpenShift, unless a redirect is already configured. OpenShift is detected by an
-        // API group that other clusters can install too, and a false match must not end a working
-        // redirect.
-        if objects.is_openshift && self.endpoint.redirect().is_none() && operator.redirect.is_none()
-        {
-            let reason = "this is OpenShift, whose apiservers have another certificate and CA for each name, and whose \
-                          nodes only its own operators may change";
-            return Err(NoEndpoint::Refused((
-                reason.into(),
-                "do not use prismesh in this cluster",
-            )));
-        }
-        if kubeconfig.has_proxy_url && !enrolment.choices.no_redirect {
-            let reason = "kubelet's kubeconfig has a proxy-url, so its connections would bypass the redirect";
-            return Err(NoEndpoint::Refused((
-                reason.into(),
-                "remove proxy-url, or protect only pods with --pods --no-redirect",
-            )));
-        }
-
-        let mut kubelet = None;
-        if !enrolment.is_pod() {
-            kubelet = Some(self.locate(kubeconfig.server.clone(), operator).await?);
-        }
-        if let Some(setting) = &operator.redirect {
-            if let Some((server, Location::Remote)) = &kubelet {
-                checks::setting_covers_kubelet(setting, server).await?;
-            }
-            return Ok(ClusterEndpoint::Redirected(setting.clone()));
-        }
-        if enrolment.choices.no_redirect && matches!(kubelet, Some((_, Location::Listener))) {
-            return Ok(ClusterEndpoint::Listener);
-        }
-        let has_local_proxy = matches!(kubelet, Some((_, Location::Loopback)));
-        let published = self.published(inputs, has_local_proxy).await?;
-        match endpoint::choose(kubelet, published, self.own_apiserver.is_some()) {
-            Ok(_) | Err(ClusterEndpoint::Unknown) if enrolment.choices.no_redirect => {
-                Ok(ClusterEndpoint::Declined)
-            }
-            Ok(server) => self.approve(&server, inputs).await,
-            Err(other) => Ok(other),
-        }
-    }
-
-    /// The cluster-wide API address: from kube-proxy's ConfigMap, else from `cluster-info`, else
-    /// the last known endpoint.
-    async fn published(
-        &self,
-        inputs: &ClusterInputs<'_>,
-        has_local_proxy: bool,
-    ) -> Result<Option<LocatedServer>, LookupError> {
-        if let Some(server) = inputs.objects.kube_proxy_server() {
-            let kube_proxy = self.locate(server, inputs.operator).await?;
-            // If kube-proxy points at the agent's listener, look for the load balancer's address in
-            // `cluster-info` instead, because other clients may still use it. With `--no-redirect`,
-            // that is needed only in a pod, where prismesh cannot see kubelet's server.
-            let points_all = inputs.enrolment.choices.no_redirect && !inputs.enrolment.is_pod();
-            if kube_proxy.1 != Location::Listener || points_all {
-                return Ok(Some(kube_proxy));
-            }
-        }
-        let Some(server) = inputs
-            .objects
-            .cluster_info_server()
-            .or(self.endpoint.server())
-        else {
-            return Ok(None);
-        };
-        // If kubelet uses a proxy on loopback and `server` is an apiserver's own address, ignore
-        // `server`. kubespray sets up clusters like that: it writes its first apiserver into
-        // `cluster-info`, but no client uses that address.
-        if has_local_proxy
-            && resolve(&server)
-                .await?
-                .iter()
-                .any(|address| self.apiservers().contains(address))
-        {
-            return Ok(None);
-        }
-        Ok(Some(self.locate(server, inputs.operator).await?))
-    }
-
-    async fn locate(
-        &self,
-        server: HostPort,
-        operator: &Settings,
-    ) -> Result<LocatedServer, LookupError> {
-        let addresses = resolve(&server).await?;
-        let listeners = Settings::fixed_defaults()
-            .overlay(operator)
-            .values("listen");
-        let mut listeners = listeners.iter().flat_map(|listener| listener.parse());
-        let location = match addresses[..] {
-            [first, ..] if first.ip().is_loopback() => {
-                if listeners.any(|listener| covers(listener, first)) {
-                    Location::Listener
-                } else {
-                    Location::Loopback
-                }
-            }
-            [only] if Some(only) == self.own_apiserver => Location::OwnApiserver,
-            [only] if is_own_address(only) => Location::OwnAddress,
-            _ => Location::Remote,
-        };
-        Ok((server, location))
-    }
-
-    /// Decides whether connections to `server` may be redirected to the agent.
-    async fn approve(
-        &self,
-        server: &HostPort,
-        inputs: &ClusterInputs<'_>,
-    ) -> Result<ClusterEndpoint, NoEndpoint> {
-        let (addresses, apiservers) = (resolve(server).await?, self.apiservers());
-        let operator = inputs.operator;
-        let relies_on_list = operator.static_endpoints.is_none();
-        if relies_on_list && apiservers.is_empty() && !self.excluded.is_empty() {
-            return Err(checks::excluded(&self.excluded).into());
-        }
-        // Hosted control planes are unsupported, and are refused below. A cluster is certainly not
-        // hosted if this node runs an apiserver, if the operator has set `service-endpoints`, or if
-        // the Secret has gossip keys, which only a control-plane node can create.
-        let is_self_managed = self.own_apiserver.is_some()
-            || operator.service_endpoints.is_some()
-            || matches!(
-                inputs.objects.secret.as_ref().map(Shared::parse),
-                Some(Ok(Some(_)))
-            );
-        let lists_only_endpoint =
-            relies_on_list && apiservers.iter().all(|address| addresses.contains(address));
-
-        let tls_server_name = inputs.kubeconfig.tls_server_name();
-        if self.endpoint.redirect() != Some(&server.to_string())
-            || self.tls_server_name != tls_server_name
-        {
-            if relies_on_list && !is_self_managed {
-                checks::is_not_hosted(server)?;
-            }
-            if lists_only_endpoint && apiservers.len() == 1 && !is_self_managed {
-                let reason = format!(
-                    "the Service `kubernetes` lists only the endpoint {server} itself, as with a hosted control plane or \
-                     a single apiserver, so clients have nowhere else to go"
-                );
-                return Err(NoEndpoint::Refused((reason, checks::LIST_APISERVERS)));
-            }
-            if relies_on_list {
-                let ca = &inputs.kubeconfig.ca;
-                checks::apiservers(ca, server, &server.host.to_string(), &apiservers).await?;
-                if let Some(name) = &tls_server_name
-                    && inputs.kubeconfig.server == *server
-                {
-                    checks::apiservers(ca, server, name, &apiservers).await?;
-                }
-            }
-            if server.port == 443 && !inputs.enrolment.choices.dedicated_port {
-                let reason = format!(
-                    "other sites may share port 443 of {server}, and their clients on this node would depend on the \
-                     agent, or reach an apiserver if they send no TLS name"
-                );
-                return Err(NoEndpoint::Refused((
-                    reason,
-                    "if there are no such sites, or all their clients send a name, give --dedicated-port (the chart's dedicatedPort)",
-                )));
-            }
-            let has_answered =
-                checks::load_balancer(&inputs.kubeconfig.ca, server, &addresses).await?;
-            // A load balancer that does not answer cannot be checked. Accept it anyway, so that
-            // `prismesh enable` works during an outage. But if an earlier check refused the
-            // redirect, keep refusing.
-            if !has_answered && matches!(self.endpoint, ClusterEndpoint::Refused { .. }) {
-                let reason =
-                    format!("the load balancer {server} does not answer, and cannot be checked");
-                return Err(NoEndpoint::Refused((
-                    reason,
-                    "repair it, or run `prismesh enable`, or replace the chart's pod",
-                )));
-            }
-        }
-        if lists_only_endpoint && (apiservers.len() == 1 || !is_self_managed) {
-            return Ok(ClusterEndpoint::OnlyApiserver(server.to_string()));
-        }
-        Ok(ClusterEndpoint::Redirected(server.to_string()))
     }
 }
 

@@ -3,51 +3,126 @@
 //! A control-plane node signs that address, and all nodes then trust it. The list can be forged, and a
 //! relay shows an apiserver's certificate. So an address of this node counts only if a process in the
 //! node's own network accepts its connections, which excludes host ports and node ports.
+//!
+//! Several machines can have one address, as under Vagrant. If one apiserver advertises that address,
+//! every other one listens there too, so the best of this node's listed addresses is chosen.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use futures_util::future::join_all;
+use anyhow::Result;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::checks::is_apiserver;
+use super::checks::certificates;
+use crate::config::HostPort;
 use crate::engine::policy::DIAL_TIMEOUT;
-use crate::world::real::is_own_address;
+use crate::root::kubernetes::Kubeconfig;
+use crate::root::node::resolve::resolve;
 use crate::world::real::socket_table::{listening_users, peer_user};
+use crate::world::real::{is_own_address, source_for};
+use crate::world::shortage::is_shortage;
 
-/// `known` is the previous result. It stays while its apiserver is down or unlisted.
+/// How likely an address is the one that this node's apiserver advertises. Field order is priority.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Likelihood {
+    /// Installers put the advertised address into the certificate.
+    is_in_certificate: bool,
+    is_listed: bool,
+    /// The node uses this address to reach the rest of its cluster.
+    is_source: bool,
+    is_known: bool,
+}
+
+/// Those of `addresses` that this node has.
+pub(super) fn held(
+    addresses: impl IntoIterator<Item = SocketAddr>,
+) -> Result<BTreeSet<SocketAddr>> {
+    let mut held = BTreeSet::new();
+    for address in addresses {
+        if is_own_address(address)? {
+            held.insert(address);
+        }
+    }
+    Ok(held)
+}
+
+/// `known` is the previous result. It stays while its apiserver is down or unlisted. `published`
+/// has the servers that the cluster's ConfigMaps name.
 pub(super) async fn find(
     known: Option<SocketAddr>,
     listed: &BTreeSet<SocketAddr>,
-    ca: &[u8],
-) -> Option<SocketAddr> {
-    let known = known.filter(|address| is_own_address(*address));
-    if known.is_some_and(|address| listed.contains(&address)) {
-        return known;
+    published: &[HostPort],
+    kubeconfig: &Kubeconfig,
+) -> Result<Option<SocketAddr>> {
+    let known = held(known)?.pop_first();
+    let candidates = held(listed.iter().copied().chain(known))?;
+    if candidates.iter().all(|address| Some(*address) == known) {
+        return Ok(known);
     }
-    let own = listed.iter().filter(|address| is_own_address(**address));
-    let checks = own.map(async |address| Some((*address, serving_user(*address, ca).await?)));
-    for (address, user) in join_all(checks).await.into_iter().flatten() {
-        // An apiserver has one port. While the known one listens, only it can have a new address.
-        let is_second_server = known.is_some_and(|old| {
-            let users = listening_users(old);
-            !users.is_empty() && (old.port() != address.port() || !users.contains(&user))
-        });
-        if !is_second_server {
-            return Some(address);
+    let mut sources = BTreeSet::new();
+    if candidates.len() > 1 {
+        let mut others = listed.clone();
+        for server in published.iter().chain([&kubeconfig.server]) {
+            others.extend(resolve(server).await?);
+        }
+        for other in others.difference(&candidates) {
+            sources.extend(source_for(*other)?);
         }
     }
-    known
+
+    let mut ranked = Vec::new();
+    for address in candidates {
+        let Some((user, names)) = server_at(address, kubeconfig).await? else {
+            continue;
+        };
+        // An apiserver has one port. While the known one listens, only it can have a new address.
+        if let Some(old) = known
+            && let users = listening_users(old)?
+            && !users.is_empty()
+            && (old.port() != address.port() || !users.contains(&user))
+            && old != address
+        {
+            continue;
+        }
+        let likelihood = Likelihood {
+            is_in_certificate: names.contains(&address.ip().to_string()),
+            is_listed: listed.contains(&address),
+            is_source: sources.contains(&address.ip()),
+            is_known: known == Some(address),
+        };
+        ranked.push((likelihood, address));
+    }
+    Ok(ranked
+        .into_iter()
+        .max()
+        .map(|(_, address)| address)
+        .or(known))
 }
 
-/// The user of the local process that answers at `address` like an apiserver; [`None`] if none does.
-async fn serving_user(address: SocketAddr, ca: &[u8]) -> Option<u32> {
-    let dial = timeout(DIAL_TIMEOUT, TcpStream::connect(address));
-    let stream = dial.await.ok()?.ok()?;
-    // A server accepts in order. So once it has answered this check, it has accepted `stream`.
-    if !is_apiserver(ca, address).await {
-        return None;
+/// The user and the certificate's names of the local process that answers at `address` like an
+/// apiserver; [`None`] if none does.
+async fn server_at(
+    address: SocketAddr,
+    kubeconfig: &Kubeconfig,
+) -> Result<Option<(u32, BTreeSet<String>)>> {
+    let stream = match timeout(DIAL_TIMEOUT, TcpStream::connect(address)).await {
+        Ok(Ok(stream)) => stream,
+        Ok(Err(error)) if is_shortage(&error) => return Err(error.into()),
+        _ => return Ok(None),
+    };
+    for name in &kubeconfig.apiserver_names {
+        // kubelet's own certificate covers the node's address too, but at another port.
+        if *name == address.ip().to_string() && address.port() != kubeconfig.server.port {
+            continue;
+        }
+        // A server accepts in order. So once it has answered this check, it has accepted `stream`.
+        if let Some(certificate) = certificates(&kubeconfig.ca, &[address], name).await?.pop()
+            && certificate.rejection.is_none()
+        {
+            let user = peer_user(stream.local_addr()?, address)?;
+            return Ok(user.map(|user| (user, certificate.names)));
+        }
     }
-    peer_user(stream.local_addr().ok()?, address)
+    Ok(None)
 }

@@ -34,7 +34,7 @@ pub(crate) fn check(options: ConfigOptions) -> Result<(), Failure> {
 /// would.
 async fn read(sources: &Sources) -> Result<Settings> {
     let is_managed =
-        geteuid().is_root() && File::Agent.exists() && sources.flags == Settings::default();
+        geteuid().is_root() && File::Agent.exists()? && sources.flags == Settings::default();
     let file = sources.file.as_ref().and_then(|file| file.to_str());
     let (true, Some(file)) = (is_managed, file) else {
         return Ok(sources.read(&real::Files).await?);

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
+use hyper::StatusCode;
 use k8s_openapi::api::coordination::v1::Lease;
 use serde::Serialize;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -21,7 +22,7 @@ use crate::config::{Config, HostPort};
 use crate::engine::Source;
 use crate::protection::verdict::{Finding, Level};
 use crate::report::output::{Failure, Text, Tone, print, print_json};
-use crate::root::kubernetes::{Client, Kubeconfig, explain};
+use crate::root::kubernetes::{Client, Kubeconfig, explain, is_refused};
 use crate::root::node::client_file::ClientFile;
 use crate::root::node::clients::{Process, kubelet_file};
 use crate::root::node::installers::kubelet_kubeconfig;
@@ -33,10 +34,13 @@ use crate::support::text::list;
 use crate::world::real::runtime;
 use crate::world::{WallClock as _, real};
 
-/// How long the load balancer is blocked: longer than kubelet's lease renewal interval (10 s), and
-/// shorter than the time until the node is marked as not ready (40 s or more:
-/// kube-controller-manager's `--node-monitor-grace-period`).
-const DURATION: Duration = Duration::from_secs(20);
+/// How long the load balancer is blocked beyond the interval in which kubelet renews its lease. That
+/// leaves time for one renewal, and is much less than the time until the node is marked as not ready
+/// (four intervals or more: kube-controller-manager's `--node-monitor-grace-period`).
+const MARGIN: Duration = Duration::from_secs(10);
+/// kubelet's default interval, and the longest that a drill waits for.
+const USUAL_INTERVAL: Duration = Duration::from_secs(10);
+const MAX_INTERVAL: Duration = Duration::from_mins(10);
 /// The timeout of one API request. No request starts within this time of the drill's end, so none
 /// can succeed merely because the load balancer is reachable again.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(4);
@@ -44,6 +48,8 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long a passed drill waits for the agent to notice the end of the cut. The load balancer may
 /// really be down.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(15);
+
+const LEASES: &str = "kube-node-lease";
 
 #[derive(Debug, Args)]
 pub(crate) struct Drill {
@@ -76,6 +82,8 @@ struct DrillResult {
 struct LeaseReader {
     kubeconfig: Kubeconfig,
     node: String,
+    /// How long the load balancer must be blocked for a renewal of this lease.
+    duration: Duration,
 }
 
 impl Drill {
@@ -85,7 +93,7 @@ impl Drill {
     }
 
     async fn run(&self) -> Result<(), Failure> {
-        if !File::Agent.exists() {
+        if !File::Agent.exists()? {
             return Err(anyhow::anyhow!("this node is not enabled; run `prismesh enable`").into());
         }
         let config = agent_config()
@@ -96,13 +104,11 @@ impl Drill {
             .as_ref()
             .context("this node has no redirect, so a drill would prove nothing")?;
         let mut report = DrillResult::prepare(host).await?;
-        let reader = LeaseReader::new(&config, host).await?;
-        reader
-            .renewal()
+        let reader = LeaseReader::new(&config, host)
             .await
             .context("kubelet's lease cannot be read before the drill")?;
         if !self.json {
-            report.introduction().print()?;
+            report.introduction(reader.duration).print()?;
         }
         if !self.yes {
             ask()?;
@@ -133,16 +139,16 @@ impl Drill {
     /// function returns or is cancelled.
     async fn cut_and_check(&self, reader: &LeaseReader, report: &mut DrillResult) -> Result<()> {
         let began = Instant::now();
-        let cut = Cut::begin(&report.addresses, DURATION)?;
+        let cut = Cut::begin(&report.addresses, reader.duration)?;
         let began_at = real::SystemClock.unix_millis();
-        while began.elapsed() < DURATION - CHECK_TIMEOUT {
+        while began.elapsed() < reader.duration - CHECK_TIMEOUT {
             let renewal = reader
                 .renewal()
                 .await
                 .context("a new connection has failed")?;
-            ensure!(cut.is_in_force(), "another program has removed the cut");
+            ensure!(cut.is_in_force()?, "another program has removed the cut");
             report.connections += 1;
-            report.lease_renewed = renewal > began_at;
+            report.lease_renewed |= renewal > Some(began_at);
             if !self.json {
                 let seconds = began.elapsed().as_secs();
                 let lease = if report.lease_renewed {
@@ -157,7 +163,7 @@ impl Drill {
             sleep(POLL_INTERVAL).await;
         }
         ensure!(report.lease_renewed, "kubelet has not renewed its lease");
-        sleep_until(began + DURATION).await;
+        sleep_until(began + reader.duration).await;
         Ok(())
     }
 }
@@ -186,7 +192,7 @@ async fn addresses_to_cut(host: &HostPort, status: &Status) -> Result<Vec<Socket
     addresses.dedup();
     for address in &addresses {
         ensure!(
-            !real::is_own_address(*address),
+            !real::is_own_address(*address)?,
             "this node holds the address {address}, so it cannot be cut from it; run the drill on another node"
         );
         ensure!(
@@ -209,21 +215,21 @@ fn is_apiserver(address: SocketAddr, status: &Status) -> bool {
 /// Fails if kubelet could reach a load balancer while `addresses` are blocked, because a lease
 /// renewal would then prove nothing.
 async fn check_kubelet_is_cut(addresses: &[SocketAddr], status: &Status) -> Result<()> {
-    let file = ClientFile::read(&kubelet_file())?;
+    let file = ClientFile::read(&kubelet_file()?)?;
     let server = &file
         .address()
         .context("its server is not https://HOST:PORT")?;
     ensure!(
-        file.field("proxy-url").is_none(),
+        file.cluster.proxy_url.get().is_none(),
         "its kubeconfig has a proxy-url"
     );
-    if let Some(kubelet) = Process::kubelet() {
+    if let Some(kubelet) = Process::kubelet()? {
         kubelet.check_no_proxy(server)?;
     }
     for address in resolve(server).await? {
         ensure!(
             addresses.contains(&address)
-                || real::is_own_address(address)
+                || real::is_own_address(address)?
                 || is_apiserver(address, status),
             "it uses {address}, which is not redirected"
         );
@@ -245,32 +251,67 @@ fn ask() -> Result<(), Failure> {
 
 impl LeaseReader {
     async fn new(config: &Config, host: &HostPort) -> Result<LeaseReader> {
-        let mut kubeconfig = match Enrolment::read()? {
+        let kubeconfig = match Enrolment::read()? {
             Some(enrolment) => Kubeconfig::of(&enrolment.access)?,
-            None => Kubeconfig::read(kubelet_kubeconfig())?,
+            None => Kubeconfig::read(kubelet_kubeconfig()?)?,
         };
-        kubeconfig.server = host.clone();
-        // Ask the API for the Node's name, which may differ from the hostname. The lookup gives no
-        // name when the drill runs in a pod; there, the Helm chart sets `config.node`.
-        let node = Client::new(&kubeconfig, &[])?.node_name().await;
+        // Resolve the name once, so that slow DNS does not count as a failed connection.
+        let addresses = real::routable(resolve(host).await?);
+        let address = *addresses
+            .first()
+            .with_context(|| format!("{host} has no address"))?;
+        let kubeconfig = kubeconfig.with_server(address.into(), &host.host);
+        let client = Client::new(&kubeconfig, &[])?;
+        let leases = client.api::<Lease>(LEASES);
+
+        // The Node's name may differ from the hostname. Ask for it only then, because that request
+        // passes admission webhooks. In a pod, the Helm chart sets `config.node`.
+        let mut node = config.node.clone();
+        let mut lease = leases.get(&node).await;
+        if matches!(lease, Err(kube::Error::Api(_)))
+            && let Some(name) = client.node_name().await
+        {
+            lease = leases.get(&name).await;
+            node = name;
+        }
+        let seconds = lease
+            .map_err(explain)?
+            .spec
+            .and_then(|spec| spec.lease_duration_seconds);
         Ok(LeaseReader {
             kubeconfig,
-            node: node.unwrap_or(config.node.clone()),
+            node,
+            duration: duration_for(seconds.unwrap_or_default())?,
         })
     }
 
     /// When kubelet last renewed this node's Lease, in milliseconds since 1970 by this node's
-    /// clock. Each call makes a new connection to the API.
-    async fn renewal(&self) -> Result<u64> {
-        let leases = Client::new(&self.kubeconfig, &[])?.api::<Lease>("kube-node-lease");
+    /// clock; [`None`] if the apiserver is too busy to say. Each call makes a new connection to the API.
+    async fn renewal(&self) -> Result<Option<u64>> {
+        let leases = Client::impatient(&self.kubeconfig)?.api::<Lease>(LEASES);
         let Ok(lease) = timeout(CHECK_TIMEOUT, leases.get(&self.node)).await else {
             let (server, seconds) = (&self.kubeconfig.server, CHECK_TIMEOUT.as_secs());
             bail!("{server} has not answered within {seconds} s");
         };
-        let spec = lease.map_err(explain)?.spec.unwrap_or_default();
+        let spec = match lease.map_err(explain) {
+            Err(error) if is_refused(&error, StatusCode::TOO_MANY_REQUESTS) => return Ok(None),
+            lease => lease?.spec.unwrap_or_default(),
+        };
         let time = spec.renew_time.context("the lease was never renewed")?;
-        Ok(time.0.as_millisecond().try_into()?)
+        Ok(Some(time.0.as_millisecond().try_into()?))
     }
+}
+
+/// kubelet renews after a quarter of its `nodeLeaseDurationSeconds`, and up to 4% later
+/// (`nodeLeaseRenewIntervalFraction` in pkg/kubelet/kubelet.go).
+fn duration_for(lease_seconds: i32) -> Result<Duration> {
+    let interval = Duration::from_secs(lease_seconds.unsigned_abs().into()) / 4;
+    ensure!(
+        interval <= MAX_INTERVAL,
+        "kubelet renews it only every {} s, which is too rare for a drill",
+        interval.as_secs()
+    );
+    Ok(USUAL_INTERVAL + interval.saturating_sub(USUAL_INTERVAL).mul_f64(1.04) + MARGIN)
 }
 
 impl DrillResult {
@@ -306,13 +347,13 @@ impl DrillResult {
         })
     }
 
-    fn introduction(&self) -> Text {
+    fn introduction(&self, duration: Duration) -> Text {
         let mut text = Text::from(format!(
             "The drill cuts {} from {} for {} s. Other nodes and the pods' own networks are not cut. \
              A program that bypasses the agent loses the API meanwhile.",
             self.node,
             list(&self.addresses),
-            DURATION.as_secs()
+            duration.as_secs()
         ));
         if self.findings.is_empty() {
             text.paragraph("No program bypasses the agent.");
@@ -345,6 +386,14 @@ impl DrillResult {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_cut_outlasts_the_interval_of_the_lease() {
+        for (lease, cut) in [(0, 20), (40, 20), (120, 40), (600, 165)] {
+            assert_eq!(duration_for(lease).unwrap().as_secs(), cut);
+        }
+        assert!(duration_for(i32::MAX).is_err());
+    }
 
     #[test]
     fn scripts_keep_the_fields_of_a_release() {

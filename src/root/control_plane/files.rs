@@ -12,11 +12,11 @@ use anyhow::{Context as _, Result, bail, ensure};
 use serde::{Deserialize, Serialize};
 
 use super::program::Program;
-use crate::config::{Host, HostPort};
+use crate::config::{Host, HostPort, MAX_FILE_BYTES};
 use crate::root::node::client_file::ClientFile;
 use crate::support::json_file::{self, Undecodable};
 use crate::support::text::list;
-use crate::world::real::Place;
+use crate::world::real::{Place, Readers, exists, read_file};
 
 pub(super) struct ControlPlaneFiles {
     /// Contains the kubeconfig files.
@@ -72,8 +72,8 @@ impl EditPlan {
 }
 
 impl ControlPlaneFiles {
-    pub(super) fn are_of_control_plane(&self) -> bool {
-        self.directory.join(Program::Scheduler.file_name()).exists()
+    pub(super) fn are_of_control_plane(&self) -> Result<bool> {
+        Ok(exists(self.directory.join(Program::Scheduler.file_name()))?)
     }
 
     pub(super) fn coverage(&self, covered: &[String]) -> Result<(), String> {
@@ -110,7 +110,7 @@ impl ControlPlaneFiles {
         };
         // Edit nothing on a worker. If it was a control-plane node before it rejoined, restoring
         // the original server would point kubelet at a local apiserver that no longer exists.
-        if !self.are_of_control_plane() {
+        if !self.are_of_control_plane()? {
             return Ok(plan);
         }
         let mut journal = self.read_journal()?;
@@ -122,7 +122,7 @@ impl ControlPlaneFiles {
                 .filter(|server| program == Program::Kubelet || matches!(server.host, Host::Ip(_)));
             let entry = journal.pointed.remove(&program);
             let path = self.directory.join(program.file_name());
-            if endpoint.is_none() && (entry.is_none() || !path.exists()) {
+            if endpoint.is_none() && (entry.is_none() || !exists(&path)?) {
                 continue;
             }
             let file = ClientFile::read(&path)?;
@@ -169,18 +169,19 @@ impl ControlPlaneFiles {
         if !plan.is_restore {
             plan.journal.to_restart.clear();
             self.write_journal(&plan.journal)?;
-        } else if self.journal.exists() {
+        } else if exists(&self.journal)? {
             fs::remove_file(&self.journal)?;
         }
         Ok(plan.paths())
     }
 
     fn read_journal(&self) -> Result<Journal> {
-        if !self.journal.exists() {
+        if !exists(&self.journal)? {
             return Ok(Journal::default());
         }
         let path = self.journal.display();
-        let json = fs::read(&self.journal).with_context(|| format!("cannot read {path}"))?;
+        let json = read_file(&self.journal, MAX_FILE_BYTES)
+            .with_context(|| format!("cannot read {path}"))?;
         const BY_HAND: &str = "delete it, and restore `server` in kubeadm's files by hand";
         match json_file::decode(&json) {
             Ok(journal) => Ok(journal),
@@ -194,7 +195,7 @@ impl ControlPlaneFiles {
     fn write_journal(&self, journal: &Journal) -> Result<()> {
         let json = serde_json::to_vec_pretty(journal)?;
         Place::of(&self.journal, None)
-            .and_then(|place| place.write(&json, None))
+            .and_then(|place| place.write(&json, Readers::Owner))
             .with_context(|| format!("cannot write {}", self.journal.display()))?;
         Ok(())
     }
@@ -208,7 +209,7 @@ fn choose(
     entry: Option<JournalEntry>,
     endpoint: Option<&HostPort>,
 ) -> Result<(String, JournalEntry)> {
-    let ca = file.field("certificate-authority-data").map(str::to_owned);
+    let ca = file.cluster.certificate_authority_data.to_option();
     let mut entry = match entry {
         Some(entry) if entry.ca == ca && entry.endpoints.contains(file.server()) => entry,
         // prismesh did not write the kubeconfig's current `server`, so save that URL as the one to
@@ -223,10 +224,13 @@ fn choose(
         None => entry.earlier_server.clone(),
         Some(_) if file.address().as_ref() == endpoint => file.server().to_owned(),
         Some(endpoint) => {
-            for field in ["tls-server-name", "proxy-url"] {
+            for (name, field) in [
+                ("tls-server-name", &file.cluster.tls_server_name),
+                ("proxy-url", &file.cluster.proxy_url),
+            ] {
                 ensure!(
-                    file.field(field).is_none(),
-                    "its {field} may not work with {endpoint}; remove that field"
+                    field.get().is_none(),
+                    "its {name} may not work with {endpoint}; remove that field"
                 );
             }
             let server = format!("https://{endpoint}");

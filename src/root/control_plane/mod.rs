@@ -37,7 +37,7 @@ pub(crate) fn changes(endpoint: Option<&HostPort>) -> Result<Vec<String>> {
 pub(crate) fn point(status: &Status, endpoint: &HostPort) -> Result<Vec<String>> {
     let files = files();
     ensure!(
-        status.role == Role::ControlPlane && files.are_of_control_plane(),
+        status.role == Role::ControlPlane && files.are_of_control_plane()?,
         "--control-plane needs a control-plane node with kubeadm's files; give --no-control-plane"
     );
     let plan = files.plan(Some(endpoint))?;
@@ -53,7 +53,7 @@ pub(crate) fn point(status: &Status, endpoint: &HostPort) -> Result<Vec<String>>
          the load balancer; see `prismesh doctor`"
     );
     for program in plan.programs() {
-        for process in program.processes() {
+        for process in program.processes()? {
             process.check_no_proxy(endpoint).context(program.name())?;
         }
     }
@@ -72,7 +72,7 @@ pub(crate) fn restore() -> Result<Vec<String>> {
 pub(crate) fn check(endpoint: Option<&HostPort>) -> Result<()> {
     // A former control-plane node that has rejoined as a worker still has `--control-plane` saved.
     // There is nothing to check on a worker.
-    if !files().are_of_control_plane() {
+    if !files().are_of_control_plane()? {
         return Ok(());
     }
     let Some(endpoint) = endpoint else {
@@ -97,11 +97,11 @@ pub(crate) fn check(endpoint: Option<&HostPort>) -> Result<()> {
 /// Checks that kubelet, the scheduler and the controller manager each use a server in `covered`,
 /// the addresses that lead to the agent. The error names the programs that do not. [`None`] if this
 /// is not a kubeadm control-plane node.
-pub(crate) fn coverage(covered: &[String]) -> Option<Result<(), String>> {
+pub(crate) fn coverage(covered: &[String]) -> Result<Option<Result<(), String>>> {
     let files = files();
-    files
-        .are_of_control_plane()
-        .then(|| files.coverage(covered))
+    Ok(files
+        .are_of_control_plane()?
+        .then(|| files.coverage(covered)))
 }
 
 fn files() -> ControlPlaneFiles {

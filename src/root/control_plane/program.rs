@@ -1,14 +1,13 @@
 //! The API clients on a control-plane node (scheduler, controller manager and kubelet), and how to
 //! restart each of them.
 
-use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use serde::{Deserialize, Serialize};
 
 use crate::report::output::print_error;
-use crate::root::node::clients::Process;
+use crate::root::node::clients::{Process, has_systemd};
 
 /// Where kubeadm puts the kubeconfig files, on the node and in its static pods.
 pub(super) const DIRECTORY: &str = "/etc/kubernetes";
@@ -42,9 +41,9 @@ impl Program {
         format!("{}.conf", self.name().trim_start_matches("kube-"))
     }
 
-    pub(super) fn processes(self) -> Vec<Process> {
+    pub(super) fn processes(self) -> Result<Vec<Process>> {
         match self {
-            Program::Kubelet => Vec::from_iter(Process::kubelet()),
+            Program::Kubelet => Ok(Vec::from_iter(Process::kubelet()?)),
             _ => Process::in_static_pod(self.name(), &format!("{DIRECTORY}/{}", self.file_name())),
         }
     }
@@ -54,7 +53,7 @@ impl Program {
         if self == Program::Kubelet {
             return restart_kubelet();
         }
-        let processes = self.processes();
+        let processes = self.processes()?;
         if processes.is_empty() {
             print_error(&format!(
                 "found no static pod of {}; if the program runs in another way, restart it",
@@ -68,8 +67,7 @@ impl Program {
 }
 
 fn restart_kubelet() -> Result<()> {
-    // systemd may not be running, for example when the package is removed in a chroot.
-    if !Path::new("/run/systemd/system").exists() {
+    if !has_systemd()? {
         return Ok(());
     }
     let status = Command::new("systemctl")

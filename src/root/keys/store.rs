@@ -6,10 +6,12 @@ use kube::Api;
 use kube::api::PostParams;
 
 use super::secret::{SealingKey, Shared};
+use crate::config::MAX_FILE_BYTES;
 use crate::gossip::crypto::Keyring;
 use crate::root::kubernetes::{Client, Stored, explain, objects};
 use crate::root::node::installers::{SERVICE_ACCOUNT_KEYS, first_existing};
 use crate::root::node::state::{AgentCredentials, ApiAccess, Enrolment, File, is_deleted};
+use crate::world::real::read_file;
 
 /// Reads and writes the Kubernetes Secret that holds the cluster's gossip keys.
 pub(crate) struct SecretStore {
@@ -85,7 +87,7 @@ pub(crate) fn copy() -> Result<Option<Shared>> {
 /// never had keys.
 pub(crate) fn usable(secret: &Secret, node: &Enrolment) -> Result<Option<Shared>> {
     let Some(shared) = Shared::parse(secret)? else {
-        if File::Secret.exists() {
+        if File::Secret.exists()? {
             bail!("the Secret has no keys");
         }
         return Ok(None);
@@ -111,9 +113,9 @@ pub(crate) fn sealing_key(node: &Enrolment) -> Result<Option<SealingKey>> {
         return File::SealingKey.read()?.map(SealingKey::derive).transpose();
     }
     let given = node.choices.service_account_key.as_deref();
-    match given.or(first_existing(SERVICE_ACCOUNT_KEYS)) {
+    match given.or(first_existing(SERVICE_ACCOUNT_KEYS)?) {
         Some(path) if !is_deleted(path) => {
-            let read = || SealingKey::from_signing_key(std::fs::read(path)?).map(Some);
+            let read = || SealingKey::from_signing_key(read_file(path, MAX_FILE_BYTES)?).map(Some);
             read().with_context(|| format!("cannot use {}", path.display()))
         }
         _ => Ok(None),

@@ -3,10 +3,14 @@
 
 mod client;
 pub(super) mod cluster_info;
+mod credentials;
 mod kubeconfig;
 pub(super) mod objects;
+#[cfg(test)]
+mod tests;
 mod transport;
 
-pub(super) use client::{Backoff, Client, Stored, explain, is_refused};
-pub(super) use kubeconfig::Kubeconfig;
-pub(super) use transport::{API_TIMEOUT, APISERVER_NAME, NO_HTTP2};
+pub(super) use client::{Backoff, Client, Stored, explain, is_anonymous, is_of_api, is_refused};
+pub use kubeconfig::fuzz;
+pub(super) use kubeconfig::{APISERVER_NAME, Kubeconfig};
+pub(super) use transport::{API_TIMEOUT, Cause, TransportError, WRITE_TIMEOUT};

@@ -13,14 +13,13 @@ use futures_util::{Stream, StreamExt as _, TryStreamExt as _};
 use hyper::StatusCode;
 use k8s_openapi::api::core::v1::{ConfigMap, Endpoints, Secret, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use kube::Api;
 use kube::api::{WatchEvent, WatchParams};
+use kube::{Api, Resource};
 use serde::de::DeserializeOwned;
 use tokio::time::{sleep, timeout};
 
 use super::client::{Client, explain, is_refused};
 use super::cluster_info::cluster_in;
-use super::kubeconfig::host_port;
 use crate::config::HostPort;
 use crate::root::node::state::ApiAccess;
 
@@ -42,10 +41,8 @@ pub(crate) struct Objects {
     pub(crate) cluster_ip: Option<SocketAddr>,
     pub(crate) secret: Option<Secret>,
     pub(crate) is_openshift: bool,
-    may_read_slice: bool,
-    /// Whether the EndpointSlice `kubernetes` exists. k0s may write only the Endpoints object, which
-    /// Kubernetes mirrors to a slice with a random name.
-    has_slice: bool,
+    /// k0s may write only the Endpoints object, which Kubernetes mirrors to a slice with a random name.
+    slice: Option<EndpointSlice>,
     probe_token: Option<Secret>,
     kube_proxy: Option<ConfigMap>,
     cluster_info: Option<ConfigMap>,
@@ -67,9 +64,8 @@ impl Objects {
 
     async fn get_each(client: &Client, access: &ApiAccess) -> Result<Objects> {
         let slice: Option<EndpointSlice> = get(&client.api("default"), "kubernetes").await?;
-        let has_slice = slice.as_ref().is_some_and(exists);
         let listed = match &slice {
-            Some(slice) if has_slice => addresses_in_slice(slice),
+            Some(slice) if exists(slice) => addresses_in_slice(slice),
             Some(_) => get_endpoints(client).await?,
             // RBAC forbids reading the slice. Fall back to the deprecated Endpoints, which every
             // kubelet may get but not watch.
@@ -89,8 +85,7 @@ impl Objects {
         let (secrets, name) = secrets(client, access);
         Ok(Objects {
             listed,
-            may_read_slice: slice.is_some(),
-            has_slice,
+            slice,
             cluster_ip: get(&client.api("default"), "kubernetes")
                 .await?
                 .and_then(cluster_ip),
@@ -98,13 +93,13 @@ impl Objects {
             probe_token: get(&secrets, &format!("{name}-probe")).await?,
             kube_proxy: get(&client.api("kube-system"), "kube-proxy").await?,
             cluster_info: get(&client.api("kube-public"), "cluster-info").await?,
-            is_openshift: client.is_openshift().await,
+            is_openshift: client.is_openshift().await?,
         })
     }
 
     /// Whether an administrator has granted the RBAC permissions for [`Objects::watch`].
     pub(crate) fn has_rbac(&self) -> bool {
-        self.may_read_slice && self.secret.is_some()
+        self.slice.is_some() && self.secret.is_some()
     }
 
     /// Watches the objects that the node may read. The stream yields [`None`] when one of the
@@ -115,29 +110,44 @@ impl Objects {
         access: &ApiAccess,
     ) -> Result<impl Stream<Item = Result<Option<ObjectUpdate>>> + use<>> {
         let (secrets, name) = secrets(client, access);
+        let slices = client.api("default");
         let mut watches = vec![
-            watch(client.api("default"), "kubernetes", ObjectUpdate::Slice).await?,
-            watch(secrets.clone(), &name, ObjectUpdate::Secret).await?,
+            watch(
+                slices,
+                "kubernetes",
+                self.slice.as_ref(),
+                ObjectUpdate::Slice,
+            )
+            .await?,
+            watch(
+                secrets.clone(),
+                &name,
+                self.secret.as_ref(),
+                ObjectUpdate::Secret,
+            )
+            .await?,
         ];
-        if self.probe_token.is_some() {
-            watches.push(watch(secrets, &format!("{name}-probe"), ObjectUpdate::ProbeToken).await?);
-        }
-        if self.kube_proxy.is_some() {
+        if let read @ Some(_) = self.probe_token.as_ref() {
             watches.push(
                 watch(
-                    client.api("kube-system"),
-                    "kube-proxy",
-                    ObjectUpdate::KubeProxy,
+                    secrets,
+                    &format!("{name}-probe"),
+                    read,
+                    ObjectUpdate::ProbeToken,
                 )
                 .await?,
             );
+        }
+        if let read @ Some(_) = self.kube_proxy.as_ref() {
+            let config_maps = client.api("kube-system");
+            watches.push(watch(config_maps, "kube-proxy", read, ObjectUpdate::KubeProxy).await?);
         }
         Ok(stream::select_all(watches))
     }
 
     /// Reads the list again if it comes from the Endpoints object, which a node may not watch.
     pub(crate) async fn poll_endpoints(&mut self, client: &Client) -> Result<()> {
-        if !self.has_slice {
+        if !self.slice.as_ref().is_some_and(exists) {
             let listed = timeout(FETCH_TIMEOUT, get_endpoints(client)).await;
             self.listed = listed.ok().context("the API answers too slowly")??;
         }
@@ -147,8 +157,8 @@ impl Objects {
     pub(crate) fn apply(&mut self, change: ObjectUpdate) {
         match change {
             ObjectUpdate::Slice(slice) => {
-                self.has_slice = exists(&slice);
                 self.listed = addresses_in_slice(&slice);
+                self.slice = Some(slice);
             }
             ObjectUpdate::Secret(secret) => self.secret = Some(secret),
             ObjectUpdate::ProbeToken(secret) => self.probe_token = Some(secret),
@@ -166,6 +176,12 @@ impl Objects {
     pub(crate) fn cluster_info_server(&self) -> Option<HostPort> {
         self.kube_proxy.as_ref()?;
         server_in(self.cluster_info.as_ref()?)
+    }
+
+    /// The servers that both ConfigMaps name.
+    pub(crate) fn servers(&self) -> Vec<HostPort> {
+        let both = [self.kube_proxy_server(), self.cluster_info_server()];
+        both.into_iter().flatten().collect()
     }
 
     /// The ServiceAccount token for health probes; [`None`] until the controller manager has issued
@@ -209,32 +225,42 @@ fn exists(slice: &EndpointSlice) -> bool {
     slice.metadata.name.is_some()
 }
 
+/// Watches the object `name`, which has just been `read`.
 async fn watch<K>(
     api: Api<K>,
     name: &str,
+    read: Option<&K>,
     change: fn(K) -> ObjectUpdate,
 ) -> Result<LocalBoxStream<'static, Result<Option<ObjectUpdate>>>>
 where
-    K: Clone + Debug + Default + DeserializeOwned + 'static,
+    K: Resource + Clone + Debug + Default + DeserializeOwned + 'static,
 {
     let seconds = rand::random_range(WATCH_SECONDS);
     let parameters = WatchParams::default()
         .fields(&format!("metadata.name={name}"))
         .timeout(seconds)
         .disable_bookmarks();
-    // An empty resource version starts the watch at the latest state. "0" would let an apiserver
-    // that has lost etcd answer from its stale cache, for example with old gossip keys.
-    let events = api.watch(&parameters, "").await.map_err(explain)?;
-    let changes = events
-        .map_err(explain)
-        .try_filter_map(move |event| async move {
-            match event {
-                WatchEvent::Added(new) | WatchEvent::Modified(new) => Ok(Some(change(new))),
-                WatchEvent::Deleted(_) => Ok(Some(change(K::default()))),
-                WatchEvent::Bookmark(_) => Ok(None),
-                WatchEvent::Error(status) => Err(explain(kube::Error::Api(status))),
-            }
-        });
+    // An empty resource version would wait for the apiserver's cache, which cannot catch up with etcd
+    // before 3.4.31 or 3.5.13. "0" starts with whatever that cache has, which may be stale.
+    let events = api.watch(&parameters, "0").await.map_err(explain)?;
+    let (read, name) = (read.and_then(version), name.to_owned());
+    let changes = events.map_err(explain).try_filter_map(move |event| {
+        let (api, name) = (api.clone(), name.clone());
+        async move {
+            let (seen, new) = match event {
+                WatchEvent::Added(new) | WatchEvent::Modified(new) => (version(&new), new),
+                WatchEvent::Deleted(old) => (version(&old), K::default()),
+                WatchEvent::Bookmark(_) => return Ok(None),
+                WatchEvent::Error(status) => return Err(explain(kube::Error::Api(status))),
+            };
+            Ok(match (read, seen) {
+                (Some(read), Some(seen)) if seen < read => None,
+                // The object did not exist, so only another read can tell its creation from a stale copy.
+                (None, Some(_)) => get(&api, &name).await?.map(change),
+                _ => Some(change(new)),
+            })
+        }
+    });
     // Do not wait for the apiserver to end the watch: a relay can hold back that end, and with it
     // the repair of a forged list.
     Ok(changes
@@ -244,10 +270,15 @@ where
         .boxed_local())
 }
 
+/// The resource versions of one kind of object are etcd's revisions, and so ordered.
+fn version(object: &impl Resource) -> Option<u64> {
+    object.meta().resource_version.as_ref()?.parse().ok()
+}
+
 /// The server address of the kubeconfig in a ConfigMap. All other fields are ignored, because an
 /// `exec` plugin there would run as root.
 fn server_in(config_map: &ConfigMap) -> Option<HostPort> {
-    host_port(&cluster_in(config_map)?.server?.parse().ok()?)
+    cluster_in(config_map)?.address().ok()
 }
 
 fn addresses_in_slice(slice: &EndpointSlice) -> BTreeSet<SocketAddr> {

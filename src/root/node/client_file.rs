@@ -8,21 +8,20 @@ use std::fs::File;
 use std::net::SocketAddr;
 use std::path::Path;
 
-use anyhow::{Context as _, Result, anyhow, bail};
+use anyhow::{Context as _, Result, bail};
 use serde_json::Value;
-use serde_saphyr::DuplicateKeyPolicy;
 
+use super::kubeconfig_file::{Cluster, KubeconfigFile, first_document};
 use super::resolve::resolve;
 use crate::config::{HostPort, MAX_FILE_BYTES};
+use crate::support::text::decode;
 use crate::world::real::{Place, reaches};
 
 pub(crate) struct ClientFile {
     place: Place,
     file: File,
-    text: String,
-    content: Value,
-    /// Position of the current context's cluster in `clusters`.
-    cluster: usize,
+    bytes: Vec<u8>,
+    pub(crate) cluster: Cluster,
 }
 
 impl ClientFile {
@@ -33,37 +32,22 @@ impl ClientFile {
     fn open(path: &Path) -> Result<ClientFile> {
         let place = Place::of(path, None)?;
         let (file, bytes) = place.read(MAX_FILE_BYTES)?;
-        let text = String::from_utf8(bytes)?;
-        let content = parse(&text)?;
-        let cluster = current_cluster(&content).context("it names no server")?;
         Ok(ClientFile {
+            cluster: KubeconfigFile::parse(&bytes)?.cluster()?,
             place,
             file,
-            text,
-            content,
-            cluster,
+            bytes,
         })
-    }
-
-    /// A field of the current context's cluster, unless it is empty.
-    pub(crate) fn field(&self, name: &str) -> Option<&str> {
-        let value = self.content["clusters"][self.cluster]["cluster"][name].as_str();
-        value.filter(|value| !value.is_empty())
     }
 
     /// The server's URL, which may contain a password.
     pub(crate) fn server(&self) -> &str {
-        self.field("server").unwrap_or_default()
+        self.cluster.server.get().unwrap_or_default()
     }
 
-    /// [`None`] if the URL is invalid, or has a path or a password.
+    /// [`None`] if the URL is invalid.
     pub(crate) fn address(&self) -> Option<HostPort> {
-        let authority = self.server().trim_start_matches("https://");
-        let authority = authority.trim_end_matches('/');
-        authority
-            .parse()
-            .or_else(|_| format!("{authority}:443").parse())
-            .ok()
+        self.cluster.address().ok()
     }
 
     /// Resolves the kubeconfig's `server`, and returns the first address whose connections would
@@ -72,22 +56,35 @@ impl ClientFile {
         let Some(address) = self.address() else {
             return Ok(None);
         };
-        let mut servers = resolve(&address).await?.into_iter();
-        Ok(servers.find(|&server| reaches(server, listeners)))
+        for server in resolve(&address).await? {
+            if reaches(server, listeners)? {
+                return Ok(Some(server));
+            }
+        }
+        Ok(None)
     }
 
     /// Replaces the file atomically, unless another program has changed the file since it was read.
-    /// A container that has mounted the file keeps the old content until it restarts.
+    /// A container that has mounted the file keeps the old content until it restarts. The new file is
+    /// in UTF-8.
     pub(crate) fn set_server(self, server: &str) -> Result<()> {
-        let mut expected = self.content.clone();
-        expected["clusters"][self.cluster]["cluster"]["server"] = server.into();
+        /// Each attempt parses the whole file.
+        const MAX_ATTEMPTS: usize = 16;
+        if self.server() == server {
+            return Ok(());
+        }
+        let (text, content) = (decode(&self.bytes)?, first_document(&self.bytes)?);
         // The URL may also occur in a comment or another cluster entry. Try each occurrence until
         // the parsed result differs only in the intended field.
-        for (start, old) in self.text.match_indices(self.server()) {
-            let text = [&self.text[..start], server, &self.text[start + old.len()..]].concat();
-            if parse(&text).is_ok_and(|content| content == expected) {
-                let before = (&self.file, self.text.as_bytes());
-                self.place.replace(before, text.as_bytes())?;
+        for (start, old) in text.match_indices(self.server()).take(MAX_ATTEMPTS) {
+            let new = [&text[..start], server, &text[start + old.len()..]].concat();
+            if let Ok(cluster) =
+                KubeconfigFile::parse(new.as_bytes()).and_then(|file| file.cluster())
+                && cluster.server.get() == Some(server)
+                && count_differences(&content, &first_document(new.as_bytes())?) == 1
+            {
+                self.place
+                    .replace((&self.file, &self.bytes), new.as_bytes())?;
                 return Ok(());
             }
         }
@@ -95,32 +92,14 @@ impl ClientFile {
     }
 }
 
-/// As kubectl does, takes the first YAML document, and the last value of a repeated key.
-fn parse(text: &str) -> Result<Value> {
-    let options = serde_saphyr::options! { duplicate_keys: DuplicateKeyPolicy::LastWins };
-    let documents: Vec<Value> =
-        serde_saphyr::from_multiple_with_options(text, options).map_err(|error| {
-            let line = error.location().map_or(1, |at| at.line());
-            anyhow!("it is not a kubeconfig (line {line})")
-        })?;
-    documents.into_iter().next().context("it is empty")
-}
-
-fn current_cluster(content: &Value) -> Option<usize> {
-    let (clusters, contexts) = (&content["clusters"], &content["contexts"]);
-    let cluster = if clusters.as_array()?.len() == 1 {
-        0
-    } else {
-        let context = position(contexts, &content["current-context"])?;
-        position(clusters, &contexts[context]["context"]["cluster"])?
-    };
-    let server = clusters[cluster]["cluster"]["server"].as_str()?;
-    (!server.is_empty()).then_some(cluster)
-}
-
-fn position(list: &Value, name: &Value) -> Option<usize> {
-    let mut entries = list.as_array()?.iter();
-    entries.position(|entry| entry["name"] == *name)
+/// The number of values that differ. Through an alias, one change of the text can change several.
+fn count_differences(old: &Value, new: &Value) -> usize {
+    let count = |(old, new)| count_differences(old, new);
+    match (old, new) {
+        (Value::Array(old), Value::Array(new)) => old.iter().zip(new).map(count).sum(),
+        (Value::Object(old), Value::Object(new)) => old.values().zip(new.values()).map(count).sum(),
+        _ => usize::from(old != new),
+    }
 }
 
 #[cfg(test)]

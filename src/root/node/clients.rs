@@ -4,23 +4,26 @@
 //! So a process counts only if root runs it, and a pod only if its namespace is `kube-system`.
 //!
 //! That only keeps reports accurate: a user's process passes for root's once it starts a
-//! set-user-ID program. So nothing that a [`Process`] names may be run or edited. Its files are read
+//! set-user-ID program. So nothing that a [`Process`] names may be run or edited. Its kubeconfig is read
 //! only as a [`ClientFile`](super::client_file::ClientFile), which loads no credentials.
 
 use std::fs;
+use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
-use ipnet::IpNet;
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process};
+use serde::Deserialize;
 
 use super::installers::kubelet_kubeconfig;
-use crate::config::{Host, HostPort};
-use crate::world::real::reaches;
-use crate::world::real::socket_table::is_client_of;
+use super::kubeconfig_file::{Field, first_document};
+use super::proxy_variables::is_exempt;
+use crate::config::{HostPort, MAX_FILE_BYTES};
+use crate::world::real::socket_table::servers_of;
+use crate::world::real::{Place, exists, reaches};
 
 /// The key of the kubeconfig in kube-proxy's ConfigMap.
 const KUBE_PROXY_KEY: &str = "kubeconfig.conf";
@@ -33,64 +36,93 @@ impl Process {
     /// Finds the host's kubelet. Ignores processes with another root directory, PID namespace or
     /// user namespace, which are containers. The mount namespace may differ, as systemd can unshare
     /// it.
-    pub(crate) fn kubelet() -> Option<Process> {
-        let own = Path::new("/proc/self");
-        Process::all("kubelet").find(|process| {
-            ["root", "ns/pid", "ns/user"]
-                .iter()
-                .all(|file| is_same_file(&process.0.join(file), &own.join(file)))
-        })
+    pub(crate) fn kubelet() -> Result<Option<Process>> {
+        for process in Process::all("kubelet")? {
+            if process.shares("root")? && process.shares("ns/pid")? && process.shares("ns/user")? {
+                return Ok(Some(process));
+            }
+        }
+        Ok(None)
     }
 
     /// The process in this node's kube-proxy pod.
-    pub(crate) fn kube_proxy() -> Option<Process> {
-        let (pod, _) = kube_proxy_pod()?;
-        Process::all("kube-proxy").find(|process| process.read("mountinfo").contains(&pod))
+    pub(crate) fn kube_proxy() -> Result<Option<Process>> {
+        let Some((pod, _)) = kube_proxy_pod()? else {
+            return Ok(None);
+        };
+        for process in Process::all("kube-proxy")? {
+            if process.read("mountinfo")?.contains(&pod) {
+                return Ok(Some(process));
+            }
+        }
+        Ok(None)
     }
 
     /// Finds the processes of the static pod `name` that have the host's `file` mounted.
     ///
     /// A malicious `hostNetwork` pod with the same program name and mounts can appear in the result
     /// too. It cannot hide the real process, and none of its files is opened.
-    pub(crate) fn in_static_pod(name: &str, file: &str) -> Vec<Process> {
-        let pods = system_pods(name);
-        let processes = Process::all(name).filter(|process| {
-            let mounts = process.read("mountinfo");
-            mounts.contains(&format!(" {file} ")) && pods.iter().any(|uid| mounts.contains(uid))
-        });
-        processes.collect()
+    pub(crate) fn in_static_pod(name: &str, file: &str) -> Result<Vec<Process>> {
+        let (pods, mut found) = (system_pods(name)?, Vec::new());
+        for process in Process::all(name)? {
+            let mounts = process.read("mountinfo")?;
+            if mounts.contains(&format!(" {file} ")) && pods.iter().any(|uid| mounts.contains(uid))
+            {
+                found.push(process);
+            }
+        }
+        Ok(found)
     }
 
-    fn all(name: &str) -> impl Iterator<Item = Process> {
-        entries("/proc")
-            .map(Process)
-            .filter(move |process| process.runs(name))
+    fn all(name: &str) -> Result<Vec<Process>> {
+        let mut found = Vec::new();
+        for process in entries("/proc".as_ref())?.into_iter().map(Process) {
+            if process
+                .runs(name)
+                .with_context(|| format!("cannot look for {name}"))?
+            {
+                found.push(process);
+            }
+        }
+        Ok(found)
     }
 
     /// Whether the process runs the executable `name` as root, in the host's network namespace.
-    fn runs(&self, name: &str) -> bool {
-        let program = fs::read_link(self.0.join("exe")).unwrap_or_default();
+    fn runs(&self, name: &str) -> io::Result<bool> {
+        let program = if_visible(fs::read_link(self.0.join("exe")))?.unwrap_or_default();
         let program = program.to_string_lossy();
-        Path::new(program.trim_end_matches(" (deleted)")).ends_with(name)
-            && self.0.metadata().is_ok_and(|found| found.uid() == 0)
-            && is_same_file(&self.0.join("ns/net"), "/proc/self/ns/net".as_ref())
+        Ok(
+            Path::new(program.trim_end_matches(" (deleted)")).ends_with(name)
+                && if_visible(self.0.metadata())?.is_some_and(|found| found.uid() == 0)
+                && self.shares("ns/net")?,
+        )
     }
 
-    fn read(&self, file: &str) -> String {
-        String::from_utf8_lossy(&fs::read(self.0.join(file)).unwrap_or_default()).into_owned()
+    /// Whether a link in `/proc` leads to the same place as that of this process.
+    fn shares(&self, link: &str) -> io::Result<bool> {
+        is_same_file(&self.0.join(link), &Path::new("/proc/self").join(link))
+    }
+
+    fn read(&self, file: &str) -> Result<String> {
+        let path = self.0.join(file);
+        let content = if_visible(fs::read(&path))
+            .with_context(|| format!("cannot read {}", path.display()))?;
+        Ok(String::from_utf8_lossy(&content.unwrap_or_default()).into_owned())
     }
 
     /// The path given by the last `FLAG=PATH` or `FLAG PATH` on the process's command line.
-    pub(crate) fn path(&self, flag: &str) -> Option<PathBuf> {
+    fn path(&self, flag: &str) -> Result<Option<PathBuf>> {
         let line = self
-            .read("cmdline")
+            .read("cmdline")?
             .replace(&format!("\0{flag}="), &format!("\0{flag}\0"));
-        let (_, rest) = line.rsplit_once(&format!("\0{flag}\0"))?;
-        Some(
-            fs::read_link(self.0.join("cwd"))
-                .ok()?
-                .join(rest.split('\0').next()?),
-        )
+        let Some((_, rest)) = line.rsplit_once(&format!("\0{flag}\0")) else {
+            return Ok(None);
+        };
+        let directory = if_visible(fs::read_link(self.0.join("cwd")))?;
+        let value = rest.split('\0').next().filter(|value| !value.is_empty());
+        Ok(directory
+            .zip(value)
+            .map(|(directory, value)| directory.join(value)))
     }
 
     fn pid(&self) -> Result<i32> {
@@ -99,9 +131,13 @@ impl Process {
 
     /// Whether the process has dialled one of the agent's `listeners` directly. A redirected
     /// connection does not count, because its socket keeps the original destination.
-    pub(crate) fn is_connected_to(&self, listeners: &[SocketAddr]) -> bool {
-        let is_agent = |server| reaches(server, listeners);
-        self.pid().is_ok_and(|pid| is_client_of(pid, is_agent))
+    pub(crate) fn is_connected_to(&self, listeners: &[SocketAddr]) -> Result<bool> {
+        for server in servers_of(self.pid()?).context("cannot list the sockets")? {
+            if reaches(server, listeners)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Sends SIGTERM. Succeeds if the process has already exited.
@@ -115,137 +151,151 @@ impl Process {
 
     /// Fails if the process would connect to an HTTP proxy instead of this server.
     pub(crate) fn check_no_proxy(&self, server: &HostPort) -> Result<()> {
+        let environment = self.read("environ")?;
         ensure!(
-            self.variable("https_proxy").is_empty()
-                || is_exempt(server, &self.variable("no_proxy")),
+            variable(&environment, "https_proxy").is_empty()
+                || is_exempt(server, variable(&environment, "no_proxy")),
             "its HTTPS_PROXY bypasses the agent; add {} to its NO_PROXY",
             server.host
         );
         Ok(())
     }
-
-    /// Reads an environment variable of the process; empty if it is not set. The upper-case name
-    /// takes priority, as in Go's proxy settings.
-    fn variable(&self, name: &str) -> String {
-        let variables = self.read("environ");
-        for wanted in [name.to_uppercase().as_str(), name] {
-            for (name, value) in variables
-                .split('\0')
-                .filter_map(|variable| variable.split_once('='))
-            {
-                if name == wanted && !value.is_empty() {
-                    return value.to_owned();
-                }
-            }
-        }
-        String::new()
-    }
 }
 
-/// The path that the running kubelet was given in `flag`, or else `default`.
-fn kubelet_path(flag: &str, default: &Path) -> PathBuf {
-    Process::kubelet()
-        .and_then(|kubelet| kubelet.path(flag))
-        .unwrap_or(default.into())
+/// The value of a variable; empty if it is not set. The upper-case name takes priority, as in Go's
+/// proxy settings.
+fn variable<'a>(environment: &'a str, name: &str) -> &'a str {
+    for wanted in [name.to_uppercase().as_str(), name] {
+        for (name, value) in environment
+            .split('\0')
+            .filter_map(|variable| variable.split_once('='))
+        {
+            if name == wanted && !value.is_empty() {
+                return value;
+            }
+        }
+    }
+    ""
+}
+
+/// systemd may not be running, for example when the package is removed in a chroot.
+pub(crate) fn has_systemd() -> io::Result<bool> {
+    exists("/run/systemd/system")
+}
+
+/// The path that the running kubelet was given in `flag`.
+fn kubelet_path(flag: &str) -> Result<Option<PathBuf>> {
+    Process::kubelet()?.map_or(Ok(None), |kubelet| kubelet.path(flag))
 }
 
 /// The kubeconfig that the running kubelet seems to use, or else an installer's. Use this file only
 /// to check where kubelet connects, never to configure the node.
-pub(crate) fn kubelet_file() -> PathBuf {
-    kubelet_path("--kubeconfig", kubelet_kubeconfig())
+pub(crate) fn kubelet_file() -> Result<PathBuf> {
+    match kubelet_path("--kubeconfig")? {
+        Some(named) => Ok(named),
+        None => Ok(kubelet_kubeconfig()?.into()),
+    }
 }
 
 /// The host path of kube-proxy's kubeconfig, in the ConfigMap volume of its pod. Use this file only
 /// to check where kube-proxy connects, never to configure the node.
-pub(crate) fn kube_proxy_file() -> Option<PathBuf> {
-    Some(kube_proxy_pod()?.1)
+pub(crate) fn kube_proxy_file() -> Result<Option<PathBuf>> {
+    Ok(kube_proxy_pod()?.map(|(_, file)| file))
 }
 
 /// The UID and the kubeconfig path of this node's newest kube-proxy pod.
-fn kube_proxy_pod() -> Option<(String, PathBuf)> {
-    let directory = kubelet_path("--root-dir", Path::new("/var/lib/kubelet")).join("pods");
-    let pods = system_pods("kube-proxy").into_iter().filter_map(|uid| {
-        let file = directory.join(format!(
-            "{uid}/volumes/kubernetes.io~configmap/kube-proxy/{KUBE_PROXY_KEY}"
+fn kube_proxy_pod() -> Result<Option<(String, PathBuf)>> {
+    let root = kubelet_path("--root-dir")?.unwrap_or("/var/lib/kubelet".into());
+    let mut pods = Vec::new();
+    for uid in system_pods("kube-proxy")? {
+        let file = root.join(format!(
+            "pods/{uid}/volumes/kubernetes.io~configmap/kube-proxy/{KUBE_PROXY_KEY}"
         ));
-        Some((file.metadata().ok()?.mtime(), (uid, file)))
-    });
-    Some(pods.max()?.1)
+        if let Some(found) = if_visible(file.metadata())? {
+            pods.push((found.mtime(), (uid, file)));
+        }
+    }
+    Ok(pods.into_iter().max().map(|(_, pod)| pod))
 }
 
 /// The UIDs of a program's pods in `kube-system`. A pod's log directory is `NAMESPACE_NAME_UID`.
-fn system_pods(program: &str) -> Vec<String> {
+fn system_pods(program: &str) -> Result<Vec<String>> {
     let prefix = format!("kube-system_{program}-");
-    let uids = entries("/var/log/pods").filter_map(|logs| {
+    let uids = entries(&pod_logs_dir()?)?.into_iter().filter_map(|logs| {
         let rest = logs.file_name()?.to_str()?.strip_prefix(&prefix)?;
         Some(rest.split_once('_')?.1.to_owned())
     });
-    uids.collect()
+    Ok(uids.collect())
 }
 
-/// The paths in a directory; none if it cannot be read.
-pub(crate) fn entries(directory: impl AsRef<Path>) -> impl Iterator<Item = PathBuf> {
-    fs::read_dir(directory)
-        .into_iter()
-        .flatten()
-        .flatten()
-        .map(|entry| entry.path())
-}
+/// kubelet's setting `podLogsDir`. Its drop-in files override its main file, in the order of their paths.
+fn pod_logs_dir() -> Result<PathBuf> {
+    #[derive(Default, Deserialize)]
+    #[serde(default, rename_all = "camelCase")]
+    struct KubeletConfiguration {
+        pod_logs_dir: Field,
+    }
 
-pub(crate) fn is_same_file(one: &Path, other: &Path) -> bool {
-    let id = |path: &Path| path.metadata().ok().map(|found| (found.dev(), found.ino()));
-    id(one).is_some_and(|first| Some(first) == id(other))
-}
-
-/// Whether a Go program with this value of `NO_PROXY` bypasses its HTTP proxy for this server. As
-/// in Go, a host name is not resolved, so it never matches an IP address in the list.
-fn is_exempt(HostPort { host, port }: &HostPort, no_proxy: &str) -> bool {
-    let list = format!("localhost,127.0.0.0/8,::1,{no_proxy}").to_lowercase();
-    list.split(',').enumerate().any(|(position, entry)| {
-        let entry = entry.trim();
-        let entry = entry.strip_suffix(&format!(":{port}")).unwrap_or(entry);
-        let domain = entry.trim_start_matches(['*', '.']);
-        entry == "*"
-            || match host {
-                Host::Ip(ip) => {
-                    entry.trim_matches(['[', ']']).parse() == Ok(*ip)
-                        || entry
-                            .parse()
-                            .is_ok_and(|network: IpNet| network.contains(ip))
-                }
-                // `example.com` also matches `api.example.com`. Only the built-in entry
-                // `localhost`, at position 0 of `list`, matches no subdomains.
-                Host::Name(name) => {
-                    name == entry || position > 0 && name.ends_with(&format!(".{domain}"))
-                }
+    let mut files = Vec::new();
+    let mut directories = Vec::from_iter(kubelet_path("--config-dir")?);
+    while let Some(directory) = directories.pop() {
+        for entry in entries(&directory)? {
+            if if_visible(entry.symlink_metadata())?.is_some_and(|found| found.is_dir()) {
+                directories.push(entry);
+            } else if entry
+                .extension()
+                .is_some_and(|extension| extension == "conf")
+            {
+                files.push(entry);
             }
-    })
+        }
+    }
+    files.sort();
+    files.insert(
+        0,
+        kubelet_path("--config")?.unwrap_or("/var/lib/kubelet/config.yaml".into()),
+    );
+
+    for path in files.iter().rev() {
+        let read = || {
+            let file =
+                if_visible(Place::of(path, None).and_then(|place| place.read(MAX_FILE_BYTES)))?;
+            let text = file.map(|(_, text)| text).unwrap_or_default();
+            anyhow::Ok(first_document::<KubeletConfiguration>(&text)?.pod_logs_dir)
+        };
+        let setting = read().with_context(|| format!("cannot read {}", path.display()))?;
+        if let Some(directory) = setting.get() {
+            return Ok(directory.into());
+        }
+    }
+    Ok("/var/log/pods".into())
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// The paths in a directory; none if it is not visible.
+fn entries(directory: &Path) -> Result<Vec<PathBuf>> {
+    let list = || -> io::Result<Vec<PathBuf>> {
+        let entries = if_visible(fs::read_dir(directory))?.into_iter().flatten();
+        entries.map(|entry| Ok(entry?.path())).collect()
+    };
+    list().with_context(|| format!("cannot list {}", directory.display()))
+}
 
-    #[test]
-    fn no_proxy_is_read_as_go_reads_it() {
-        for (address, no_proxy, expected) in [
-            ("localhost:7445", "", true),
-            ("a.localhost:7445", "", false),
-            ("127.0.0.2:7445", "", true),
-            ("[::1]:7445", "", true),
-            ("api.internal:7445", "127.0.0.1,", false),
-            ("api.internal:7445", "*", true),
-            ("api.internal:7445", "x, API.internal:7445", true),
-            ("api.internal:7445", "api.internal:443", false),
-            ("api.internal:7445", "internal", true),
-            ("api.internal:7445", "*.internal", true),
-            ("api.internal:7445", ".api.internal,ternal", false),
-            ("10.0.0.1:7445", "10.0.0.0/8", true),
-            ("10.0.0.1:7445", "10.0.0.2", false),
-            ("[fd00::1]:7445", "[fd00::1]:7445", true),
-        ] {
-            let is_exempt = is_exempt(&address.parse().unwrap(), no_proxy);
-            assert_eq!(is_exempt, expected, "{address} with {no_proxy}");
+pub(crate) fn is_same_file(one: &Path, other: &Path) -> io::Result<bool> {
+    let id = |path: &Path| {
+        io::Result::Ok(if_visible(path.metadata())?.map(|found| (found.dev(), found.ino())))
+    };
+    let first = id(one)?;
+    Ok(first.is_some() && first == id(other)?)
+}
+
+/// [`None`] if a file is absent or forbidden, as when its process has ended or belongs to another user.
+fn if_visible<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    use ErrorKind::{NotADirectory, NotFound, PermissionDenied};
+    match result {
+        Err(error) if matches!(error.kind(), NotFound | NotADirectory | PermissionDenied) => {
+            Ok(None)
         }
+        Err(error) if Errno::from_io_error(&error) == Some(Errno::SRCH) => Ok(None),
+        result => result.map(Some),
     }
 }

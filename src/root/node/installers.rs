@@ -1,6 +1,9 @@
 //! Where installers keep their files. These paths are only defaults: `enable` has flags for other paths.
 
+use std::io;
 use std::path::Path;
+
+use crate::world::real::exists;
 
 const KUBELET_KUBECONFIGS: &[&str] = &[
     // kubeadm, and the installers that use it.
@@ -49,17 +52,29 @@ pub(crate) const SERVICE_ACCOUNT_KEYS: &[&str] = &[
 
 /// DNS suffixes that identify a hosted control plane. We cannot use the Kubernetes version for
 /// that, because self-managed distributions also have versions with `-eks-` or `-gke`.
-pub(crate) const HOSTED_DOMAINS: &[&str] = &[".eks.amazonaws.com", ".azmk8s.io", ".gke.goog"];
+pub(crate) const HOSTED_DOMAINS: &[&str] = &[
+    // EKS with IPv4 and with IPv6, and both in China.
+    ".eks.amazonaws.com",
+    ".api.aws",
+    ".eks.amazonaws.com.cn",
+    ".amazonwebservices.com.cn",
+    // AKS, also in China and for the US government.
+    ".azmk8s.io",
+    ".cx.prod.service.azk8s.cn",
+    ".cx.aks.containerservice.azure.us",
+    ".gke.goog",
+];
 
 /// kubelet's kubeconfig at an installer's path; kubeadm's path if there is none yet.
-pub(crate) fn kubelet_kubeconfig() -> &'static Path {
-    first_existing(KUBELET_KUBECONFIGS).unwrap_or(Path::new(KUBELET_KUBECONFIGS[0]))
+pub(crate) fn kubelet_kubeconfig() -> io::Result<&'static Path> {
+    Ok(first_existing(KUBELET_KUBECONFIGS)?.unwrap_or(Path::new(KUBELET_KUBECONFIGS[0])))
 }
 
-pub(crate) fn first_existing(paths: &[&'static str]) -> Option<&'static Path> {
-    paths
-        .iter()
-        .copied()
-        .map(Path::new)
-        .find(|path| path.exists())
+pub(crate) fn first_existing(paths: &[&'static str]) -> io::Result<Option<&'static Path>> {
+    for &path in paths {
+        if exists(path)? {
+            return Ok(Some(Path::new(path)));
+        }
+    }
+    Ok(None)
 }

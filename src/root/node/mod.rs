@@ -4,6 +4,8 @@ pub(super) mod choices;
 pub(super) mod client_file;
 pub(super) mod clients;
 pub(super) mod installers;
+pub(super) mod kubeconfig_file;
+mod proxy_variables;
 pub(super) mod resolve;
 pub(super) mod state;
 pub(super) mod status;

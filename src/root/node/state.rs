@@ -4,10 +4,10 @@
 //! that the service can configure the node while the API is unreachable, even after a reboot.
 
 use std::ffi::OsStr;
-use std::fs::{self, OpenOptions, Permissions, TryLockError};
-use std::io::{self, ErrorKind, Write as _};
+use std::fs::{self, Permissions, TryLockError};
+use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use super::choices::Choices;
 use crate::admin::Status;
 use crate::config::{AGENT_FILE, Config, MAX_FILE_BYTES, Settings, Sources};
 use crate::support::json_file::{self, Undecodable};
-use crate::world::real::{Files, Place};
+use crate::world::real::{Files, Place, Readers, exists};
 
 /// A channel with the agent's current configuration; [`None`] until a valid one has been read. The
 /// reconcile loop sends a value whenever it has reread its files, even if nothing changed.
@@ -100,8 +100,8 @@ impl File {
         }
     }
 
-    pub(crate) fn exists(self) -> bool {
-        Path::new(&self.path()).exists()
+    pub(crate) fn exists(self) -> Result<bool> {
+        Ok(exists(self.path())?)
     }
 
     /// [`None`] if the file does not exist.
@@ -171,8 +171,14 @@ impl Writer {
             return Ok(false);
         }
         let path = file.path();
+        let readers = Readers::Given {
+            mode: file.mode(),
+            group: self.group,
+        };
         match content {
-            Some(content) => replace(path.as_ref(), content, file.mode(), self.group),
+            Some(content) if content.len() > MAX_FILE_BYTES => Err(ErrorKind::FileTooLarge.into()),
+            Some(content) => Place::of(path.as_ref(), None)
+                .and_then(|place| place.write(content, readers).map(drop)),
             None => fs::remove_file(&path),
         }
         .with_context(|| format!("cannot write {path}"))?;
@@ -261,7 +267,11 @@ pub(crate) struct AgentCredentials {
 impl AgentCredentials {
     /// Empty if the agent's file is missing or damaged.
     pub(crate) fn read() -> Result<AgentCredentials> {
-        let text = File::Agent.read()?.unwrap_or_default();
+        let is_too_large = |error: &io::Error| error.kind() == ErrorKind::FileTooLarge;
+        let text = match File::Agent.read() {
+            Err(error) if error.downcast_ref().is_some_and(is_too_large) => Vec::new(),
+            read => read?.unwrap_or_default(),
+        };
         Ok(AgentCredentials::parse(&text))
     }
 
@@ -283,26 +293,6 @@ pub(crate) fn read(path: &str) -> Result<Option<Vec<u8>>> {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error).with_context(|| format!("cannot read {path}")),
     }
-}
-
-/// Atomically replaces a file in a root-owned directory, including its mode and group. The caller
-/// must hold a lock, because the temporary file has a fixed name.
-pub(crate) fn replace(path: &Path, content: &[u8], mode: u32, group: u32) -> io::Result<()> {
-    let draft = path.with_added_extension("new");
-    // Remove the temporary file that a crash may have left.
-    let _ = fs::remove_file(&draft);
-    let mut file = OpenOptions::new()
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(&draft)?;
-    file.write_all(content)?;
-    fchown(&file, None, Some(group))?;
-    file.set_permissions(Permissions::from_mode(mode))?;
-    file.sync_all()?;
-    fs::rename(draft, path)?;
-    // Sync the directory, so that files that depend on each other reach the disk in order.
-    fs::File::open(path.with_file_name("."))?.sync_all()
 }
 
 /// Takes an exclusive lock on a file that only root can open. Locking the directory instead would

@@ -7,6 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use nix::unistd::geteuid;
 
 use crate::report::user::service_account;
+use crate::support::text::shell_word;
 use crate::world::{Store as _, real};
 
 #[derive(Clone, Copy, Default)]
@@ -18,8 +19,12 @@ pub(crate) struct Account {
 impl Account {
     /// The account that the package or `enable` has created.
     pub(crate) fn of_agent() -> Result<Account> {
-        let (user, group) = service_account()?;
-        Ok(Account { user, group })
+        Account::if_created()?.context("/etc/passwd has no user prismesh; run `systemd-sysusers`")
+    }
+
+    /// [`None`] before the first `enable` on a machine without the package.
+    pub(crate) fn if_created() -> Result<Option<Account>> {
+        Ok(service_account()?.map(|(user, group)| Account { user, group }))
     }
 }
 
@@ -43,10 +48,11 @@ pub(crate) async fn check_only_root_can_write(file: &Path) -> Result<()> {
         // A sticky ancestor such as /tmp is safe: users cannot replace root's subdirectory in it.
         let is_safe =
             found.mode() & WRITABLE_BY_OTHERS == 0 || (depth > 1 && found.mode() & STICKY != 0);
-        let path = path.display();
+        let word = shell_word(path);
         ensure!(
             found.uid() == 0 && is_safe,
-            "a user other than root can change {path}; run `chown root {path}; chmod go-w {path}`"
+            "a user other than root can change {}; run `chown root {word}; chmod go-w {word}`",
+            path.display()
         );
     }
     let access = real::Files

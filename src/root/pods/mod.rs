@@ -16,8 +16,8 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use self::plan::{STEERING_EXPIRY, SteeringPlan};
 use self::planner::Planner;
-use self::pod::Pod;
 pub(super) use self::pod::try_out;
+use self::pod::{POD_SEARCH_INTERVAL, Pod};
 use self::tasks::Tasks;
 use super::node::state::Reloads;
 use super::problems::{Problems, Topic};
@@ -69,7 +69,7 @@ pub(super) async fn run(
             never = work => match never {},
             _ = reloads.wait_for(differs) => {
                 problems.update(Topic::Pods, &Ok(()));
-                problems.set_pods(None);
+                problems.publish_pods(None, None);
             }
         }
         if let Some(config) = &config {
@@ -116,7 +116,14 @@ async fn serve(
                 is_tick = planner.is_idle();
                 planner.set_orders(orders, STEERING_EXPIRY.saturating_sub(age.unwrap_or_default()));
             }
-            () = tasks.next_outcome() => {}
+            // Count the pods once for many outcomes, because a node can have a thousand.
+            () = tasks.next_outcome() => {
+                next_tick = next_tick.min(Instant::now() + POD_SEARCH_INTERVAL);
+                if Instant::now() < next_tick {
+                    continue;
+                }
+                is_tick = true;
+            }
             Ok(()) = reloads.changed() => is_reconfigured = true,
             Ok(()) = redirected.changed() => is_reconfigured = true,
             () = sleep_until(next_tick) => is_tick = true,
@@ -129,7 +136,11 @@ async fn serve(
             let found = tasks.find_pods(&planner);
             problems.update(Topic::Pods, &found.and_then(|()| tasks.assess()));
             next_tick = Instant::now() + planner.time_to_next_update();
+            let (status, validity) = tasks.status();
+            problems.publish_pods(
+                Some(status),
+                validity.and_then(|left| Some(uptime()? + left)),
+            );
         }
-        problems.set_pods(Some(tasks.status()));
     }
 }

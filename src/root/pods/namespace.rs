@@ -7,11 +7,10 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use nix::sched::{CloneFlags, setns, unshare};
-
-use crate::root::node::clients::is_same_file;
 
 /// Where containerd and CRI-O mount the namespaces.
 pub(crate) const DIRECTORY: &str = "/run/netns";
@@ -34,9 +33,20 @@ pub(crate) fn names() -> io::Result<BTreeSet<String>> {
                 .filter(|name| is_of_pod(name)),
         );
     }
-    // Skip the node's own namespace, which CRI-O mounts here for `hostNetwork` pods.
-    names.retain(|name| !is_same_file(&Path::new(DIRECTORY).join(name), OWN.as_ref()));
-    Ok(names)
+    let own = fs::metadata(OWN)?;
+    let mut pods = BTreeSet::new();
+    for name in names {
+        let found = match fs::metadata(Path::new(DIRECTORY).join(&name)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            found => found?,
+        };
+        // All namespaces are on one device. Skip the empty files that former pods have left, and the
+        // node's own namespace, which CRI-O mounts here for `hostNetwork` pods.
+        if found.dev() == own.dev() && found.ino() != own.ino() {
+            pods.insert(name);
+        }
+    }
+    Ok(pods)
 }
 
 /// Whether a network namespace is named like a pod's: `cni-*` (containerd) or a UUID (CRI-O).

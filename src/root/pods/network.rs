@@ -1,7 +1,7 @@
 //! Tests what a pod can reach, and whether prismesh can protect it. Each function works in the
 //! network namespace of the calling thread.
 
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 use std::{fs, io};
 
@@ -10,8 +10,9 @@ use nix::net::if_::if_nametoindex;
 use socket2::{Domain, SockFilter, Type};
 
 use super::rules;
+use crate::world::real::netlink::has_active_interface;
 use crate::world::real::sock_diag::Socket;
-use crate::world::shortage::is_shortage;
+use crate::world::real::source_for;
 
 /// The time for a test connection. It is short, because a network policy may drop the SYN silently.
 const REACH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -21,6 +22,9 @@ const REACH_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) enum Obstacle {
     #[error("its network has no route to the ClusterIP, as under gVisor")]
     NoRoute,
+    /// The pod is starting, or a former pod has left its namespace.
+    #[error("it has no network")]
+    NoInterface,
     #[error("it runs in a virtual machine of Kata")]
     Kata,
     #[error("it translates its own connections, as with a service mesh")]
@@ -36,7 +40,11 @@ pub(crate) enum Obstacle {
 /// because a network policy may log each packet that it drops.
 pub(super) fn obstacle(cluster_ip: SocketAddr) -> io::Result<Option<Obstacle>> {
     Ok(if source_for(cluster_ip)?.is_none() {
-        Some(Obstacle::NoRoute)
+        Some(if has_active_interface()? {
+            Obstacle::NoRoute
+        } else {
+            Obstacle::NoInterface
+        })
     } else if has_interface("tap0_kata")? {
         Some(Obstacle::Kata)
     } else if has_legacy_nat(cluster_ip)? || rules::empty(cluster_ip).has_foreign_nat()? {
@@ -68,16 +76,6 @@ fn has_legacy_nat(cluster_ip: SocketAddr) -> io::Result<bool> {
         // The kernel has not loaded the module of iptables-legacy.
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
         Err(error) => Err(io::Error::other(format!("cannot read its {file}: {error}"))),
-    }
-}
-
-/// The address from which this namespace would connect; [`None`] without a route.
-pub(super) fn source_for(to: SocketAddr) -> io::Result<Option<IpAddr>> {
-    let socket = socket2::Socket::new(Domain::for_address(to), Type::DGRAM, None)?;
-    match socket.connect(&to.into()) {
-        Ok(()) => Ok(Some(UdpSocket::from(socket).local_addr()?.ip())),
-        Err(error) if is_shortage(&error) => Err(error),
-        Err(_) => Ok(None),
     }
 }
 

@@ -120,8 +120,8 @@ impl Planner {
         // Do not fail `hostNetwork` pods over while this node's apiserver fails, so that kube-vip
         // notices the fault. Do not rely on the agent to ask for this: without the signing keyring,
         // it runs as a worker and does not know that the apiserver is local.
-        plan.skips_host_network =
-            orders.skips_host_network || plan.avoided.iter().copied().any(is_own_address);
+        let may_be_own = |address: &SocketAddr| is_own_address(*address).unwrap_or(true);
+        plan.skips_host_network = orders.skips_host_network || plan.avoided.iter().any(may_be_own);
         plan
     }
 

@@ -19,15 +19,15 @@ use tokio::time::Instant;
 
 use super::namespace::{self, inside};
 use super::network::{self, Obstacle};
-use super::plan::SteeringPlan;
+use super::plan::{STEERING_EXPIRY, SteeringPlan};
 use super::rules;
 use crate::protection::sweep::MAX_LOST_RESETS;
 use crate::protection::verdict::Finding;
 use crate::root::redirect::reset::{reset, send_syn};
 use crate::root::redirect::{MAX_SOCKETS, conntrack};
 use crate::support::token_bucket::TokenBucket;
-use crate::world::real::on_own_thread;
 use crate::world::real::sock_diag::Socket;
+use crate::world::real::{on_own_thread, source_for};
 use crate::world::shortage::{SHORTAGE_REMEDY, is_shortage};
 
 /// While an apiserver is failing, the root service looks for new pods this often. A container takes
@@ -46,6 +46,8 @@ const RESET_ROUND_INTERVAL: Duration = Duration::from_secs(30);
 const REACH_TEST_INTERVAL: Duration = Duration::from_secs(30);
 /// How often a pod is visited whose warning may be temporary.
 const WARNING_RECHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// The same for a pod without an address, which usually gets one soon.
+const ADDRESS_RECHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// The longest time between two visits to a pod while nothing fails. Visits are rare, because a
 /// node can have hundreds of pods.
 const IDLE_VISIT_INTERVAL: Duration = Duration::from_mins(5);
@@ -88,6 +90,11 @@ pub(crate) struct Pod {
     /// When the pod's sockets were last listed, and the plan that was in force at that time.
     scanned: Option<(Instant, Arc<SteeringPlan>)>,
     reset_rounds: TokenBucket,
+    /// When the pod's DNAT rule expires, unless it is renewed.
+    pub(crate) steered_until: Instant,
+    /// Since when the pod has been seen steered by this plan, with nothing else to do.
+    settled: Option<(Instant, Arc<SteeringPlan>)>,
+    found: Instant,
     /// The inodes of the sockets that stayed open after the last TCP reset. The next reset may use
     /// `SOCK_DESTROY` on them.
     survivors: Vec<u32>,
@@ -122,6 +129,9 @@ impl Pod {
             unreachable: None,
             scanned: None,
             reset_rounds: TokenBucket::new(MAX_POD_RESET_ROUNDS, RESET_ROUND_INTERVAL),
+            steered_until: Instant::now(),
+            settled: None,
+            found: Instant::now(),
             survivors: Vec::new(),
         }
     }
@@ -152,19 +162,27 @@ impl Pod {
             };
         }
 
-        // A pod without an address may still be setting up its network, so it is rechecked sooner.
-        let may_be_starting = self.outcome.address.is_none();
+        let has_work = self.has_work(plan);
         // These problems are often temporary, so check again sooner to clear the warning.
         let warning_may_pass = self.outcome.has_unknown_apiserver
             || matches!(
                 self.outcome.obstacle,
                 Some(Obstacle::Failed(_) | Obstacle::NoThread(_))
             );
-        match (self.has_work(plan), may_be_starting) {
-            (true, true) => POD_SEARCH_INTERVAL,
-            (true, false) => POD_VISIT_INTERVAL,
-            (false, _) if warning_may_pass => WARNING_RECHECK_INTERVAL,
-            (false, _) => IDLE_VISIT_INTERVAL.mul_f64(rand::random_range(0.5..1.0)),
+        // A pod without an address may still be setting up its network. That gets less likely with time.
+        let shortest = if has_work {
+            POD_SEARCH_INTERVAL
+        } else {
+            ADDRESS_RECHECK_INTERVAL
+        };
+        let by_age = (self.found.elapsed() / 20).max(shortest);
+        match self.outcome.obstacle {
+            Some(Obstacle::NoInterface) => by_age.min(IDLE_VISIT_INTERVAL),
+            Some(Obstacle::NoRoute) => by_age.min(ADDRESS_RECHECK_INTERVAL),
+            _ if has_work && self.outcome.address.is_none() => POD_SEARCH_INTERVAL,
+            _ if has_work => POD_VISIT_INTERVAL,
+            _ if warning_may_pass => WARNING_RECHECK_INTERVAL,
+            _ => IDLE_VISIT_INTERVAL.mul_f64(rand::random_range(0.5..1.0)),
         }
     }
 
@@ -177,7 +195,13 @@ impl Pod {
     fn carry_out(&mut self, plan: &Arc<SteeringPlan>) -> io::Result<()> {
         let name = self.name.clone();
         let name = name.as_deref();
-        let needs_scan = self.needs_scan(plan);
+        self.outcome.resets = 0;
+        if self.is_settled(plan) && inside(name, || Ok(self.renew()))? {
+            return Ok(());
+        }
+        self.settled = None;
+        let (needs_scan, steered_until) = (self.needs_scan(plan), self.steered_until);
+        let rule = self.rule();
         let mut connections = inside(name, || self.observe(plan, needs_scan))?;
 
         // DNAT of the ClusterIP happens outside the pod, so ask the node's conntrack which
@@ -196,7 +220,6 @@ impl Pod {
             );
         }
         self.outcome.connected_to = connected_to;
-        self.outcome.resets = 0;
         if needs_scan {
             connections.retain(|connection| {
                 connection.socket.is_open() || connection.socket.is_dialling()
@@ -218,7 +241,49 @@ impl Pod {
                 self.withdraw(plan)?;
             }
             self.reset(plan, &connections)
-        })
+        })?;
+
+        // If the rule was in force during the scan, no connection can have reached an avoided
+        // apiserver since.
+        let was_steered =
+            self.outcome.is_steered && Instant::now() < steered_until && rule == self.rule();
+        let leads_to_avoided = |connection: &PodConnection| {
+            connection
+                .apiserver
+                .is_some_and(|address| plan.avoided.contains(&address))
+                && self.is_steered_to_target(plan, &connection.socket)
+        };
+        let has_warning = self.outcome.has_unknown_apiserver || self.outcome.uses_load_balancer;
+        if needs_scan && was_steered && !has_warning && !connections.iter().any(leads_to_avoided) {
+            self.settled = Some((Instant::now(), plan.clone()));
+        }
+        Ok(())
+    }
+
+    /// The destinations that the pod's DNAT rule matches, and where it sends them.
+    fn rule(&self) -> Option<(Vec<SocketAddr>, SocketAddr)> {
+        Some((self.steered.clone(), self.steering?.target))
+    }
+
+    /// Whether renewing the pod's rule is enough for now. That keeps a lasting fault cheap.
+    fn is_settled(&self, plan: &Arc<SteeringPlan>) -> bool {
+        let is_current = |(since, earlier): &(Instant, Arc<SteeringPlan>)| {
+            earlier == plan && since.elapsed() < REACH_TEST_INTERVAL
+        };
+        self.settled.as_ref().is_some_and(is_current)
+    }
+
+    /// Returns whether the pod's DNAT rule is still in force, and now lasts longer.
+    fn renew(&mut self) -> bool {
+        let began = Instant::now();
+        let is_renewed = self.steering.is_some_and(|steering| {
+            let mut destinations = self.steered.iter();
+            destinations.all(|destination| rules::renew(*destination, steering.source))
+        });
+        if is_renewed {
+            self.steered_until = began + STEERING_EXPIRY;
+        }
+        is_renewed
     }
 
     /// Whether to list the pod's sockets again. That is expensive, because the kernel walks the
@@ -236,7 +301,7 @@ impl Pod {
     /// Lists the pod's connections to the ClusterIP and the apiservers, each with its destination after
     /// any DNAT inside the pod.
     fn observe(&mut self, plan: &SteeringPlan, needs_scan: bool) -> io::Result<Vec<PodConnection>> {
-        self.outcome.address = network::source_for(plan.cluster_ip)?;
+        self.outcome.address = source_for(plan.cluster_ip)?;
         self.outcome.obstacle = match self.name {
             Some(_) => network::obstacle(plan.cluster_ip)?,
             None => None,
@@ -300,16 +365,16 @@ impl Pod {
         let last = self.steering.replace(steering);
         let is_renewed = last.is_some_and(|last| (last.target, last.source) == (target, source))
             && self.steered == destinations
-            && destinations
-                .iter()
-                .all(|destination| rules::renew(*destination, source));
+            && self.renew();
         if !is_renewed {
+            let began = Instant::now();
             self.has_table = true;
             self.steered.clear();
             let node_source = self.name.is_none().then_some(source);
             rules::table(plan.cluster_ip, target, node_source)
                 .overwrite(rules::STEERED, &destinations)?;
             self.steered = destinations;
+            self.steered_until = began + STEERING_EXPIRY;
         }
         Ok(true)
     }
@@ -348,6 +413,7 @@ impl Pod {
     fn withdraw(&mut self, plan: &SteeringPlan) -> io::Result<()> {
         let table = rules::empty(plan.cluster_ip);
         let was_steered = self.steering.take().is_some();
+        self.steered_until = Instant::now();
         if !self.has_table {
             return Ok(());
         }

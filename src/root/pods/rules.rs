@@ -99,8 +99,8 @@ pub(super) fn table(
     table
 }
 
-/// Keeps `destination` from expiring in the nftables set [`STEERED`]. Returns false if it is no
-/// longer in the set. `own` is any local address in the current network namespace.
+/// Keeps `destination` from expiring in the nftables set [`STEERED`]. Returns whether it is
+/// known to be in the set. `own` is any local address in the current network namespace.
 ///
 /// The function sends a packet, and a rule that matches this packet refreshes the element. Writing
 /// to the set directly would make a running `iptables-restore` start over, so that kube-proxy might
@@ -108,5 +108,7 @@ pub(super) fn table(
 pub(super) fn renew(destination: SocketAddr, own: IpAddr) -> bool {
     // Sending is expected to fail, because the renewal rule drops the packet.
     let _ = send_syn(destination, SocketAddr::new(own, RENEWAL_PORT));
-    empty(destination).contains(STEERED, destination)
+    empty(destination)
+        .contains(STEERED, destination)
+        .unwrap_or(false)
 }

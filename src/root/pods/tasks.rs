@@ -32,6 +32,7 @@ type Name = Option<String>;
 pub(super) struct Tasks {
     pods: BTreeMap<Name, PodTask>,
     visited: mpsc::Sender<(Name, VisitOutcome)>,
+    /// Only the outcomes that differ from the pod's last one.
     outcomes: mpsc::Receiver<(Name, VisitOutcome)>,
     resets: u64,
 }
@@ -39,6 +40,8 @@ pub(super) struct Tasks {
 struct PodTask {
     found: Instant,
     outcome: VisitOutcome,
+    /// When the pod's DNAT rule expires.
+    steered_until: watch::Receiver<Instant>,
     _handle: AbortOnDropHandle<()>,
 }
 
@@ -62,10 +65,13 @@ impl Tasks {
         for name in names {
             self.pods.entry(name).or_insert_with_key(|name| {
                 let (plans, expiry) = (planner.plan.subscribe(), planner.expiry.subscribe());
-                let visits = visit_forever(name.clone(), plans, expiry, self.visited.clone());
+                let (renewed, steered_until) = watch::channel(Instant::now());
+                let visits =
+                    visit_forever(name.clone(), plans, expiry, self.visited.clone(), renewed);
                 PodTask {
                     found: Instant::now(),
                     outcome: VisitOutcome::default(),
+                    steered_until,
                     _handle: AbortOnDropHandle::new(tokio::spawn(visits)),
                 }
             });
@@ -73,8 +79,7 @@ impl Tasks {
         Ok(())
     }
 
-    /// Waits until the task of any pod has applied the failover plan in that pod's network
-    /// namespace, and records the outcome. Cancel-safe.
+    /// Waits until a visit to any pod has a new outcome, and records it. Cancel-safe.
     pub(super) async fn next_outcome(&mut self) {
         let (name, outcome) = self.outcomes.recv().await.expect("`visited` is open");
         self.resets += outcome.resets;
@@ -91,25 +96,31 @@ impl Tasks {
         }
     }
 
-    pub(super) fn status(&self) -> PodStatus {
+    /// Also returns the time until the first of the rules expires that count as in force.
+    pub(super) fn status(&self) -> (PodStatus, Option<Duration>) {
         let mut status = PodStatus {
             resets: self.resets,
             ..PodStatus::default()
         };
+        let (now, mut validities) = (Instant::now(), Vec::new());
         for (_, pod) in self.pods.iter().filter(|(name, _)| name.is_some()) {
-            if pod.outcome.uses_load_balancer {
+            let validity = *pod.steered_until.borrow() - now;
+            if pod.outcome.obstacle == Some(Obstacle::NoInterface) {
+                continue;
+            } else if pod.outcome.uses_load_balancer {
                 status.uncovered += 1;
                 status.using_load_balancer.extend(pod.outcome.address);
-            } else if pod.outcome.is_steered {
+            } else if pod.outcome.is_steered && !validity.is_zero() {
                 status.steered += 1;
-            } else if pod.obstacle().is_some() {
+                validities.push(validity);
+            } else if pod.outcome.is_steered || pod.obstacle().is_some() {
                 status.uncovered += 1;
             } else {
                 status.untouched += 1;
             }
         }
         status.using_load_balancer.sort();
-        status
+        (status, validities.into_iter().min())
     }
 
     /// Reports problems with the failover of pods. Those of single pods are only warnings: an
@@ -156,7 +167,9 @@ impl PodTask {
     /// Why the pod cannot be steered. Not reported for a new pod, whose network may be incomplete.
     fn obstacle(&self) -> Option<&Obstacle> {
         let obstacle = self.outcome.obstacle.as_ref();
-        obstacle.filter(|_| self.found.elapsed() >= POD_START_TIME)
+        obstacle.filter(|obstacle| {
+            **obstacle != Obstacle::NoInterface && self.found.elapsed() >= POD_START_TIME
+        })
     }
 }
 
@@ -175,6 +188,7 @@ async fn visit_forever(
     mut plans: watch::Receiver<Arc<SteeringPlan>>,
     expiry: watch::Receiver<Instant>,
     visited: mpsc::Sender<(Name, VisitOutcome)>,
+    steered_until: watch::Sender<Instant>,
 ) {
     let (mut pod, found) = (Pod::new(name.clone()), Instant::now());
     loop {
@@ -185,12 +199,16 @@ async fn visit_forever(
             let _ = timeout(POD_SEARCH_INTERVAL, plans.changed()).await;
             continue;
         }
+        let before = pod.outcome.clone();
         let mut pause = pod.visit(&plan).await;
+        steered_until.send_replace(pod.steered_until);
         // Check a new pod again soon: a service mesh's init container may still add NAT rules.
         if found.elapsed() < POD_START_TIME {
             pause = pause.min(POD_START_TIME);
         }
-        let _ = visited.send((name.clone(), pod.outcome.clone())).await;
+        if pod.outcome != before || pod.outcome.resets > 0 {
+            let _ = visited.send((name.clone(), pod.outcome.clone())).await;
+        }
         let _ = timeout(pause, plans.changed()).await;
     }
 }

@@ -11,6 +11,8 @@ use super::nftables::{Field, Hook, SetKey, Table};
 use super::rules::{BEFORE_FIREWALL, LOOPBACK, tcp};
 
 const CUT: &str = "cut";
+const NO_RULES: &str =
+    "cannot change the nftables rules; with the chart, use the container root-service";
 
 /// A guard that blocks traffic to these addresses while it exists. If the process is killed, a
 /// timeout in the kernel unblocks them.
@@ -18,10 +20,7 @@ pub(crate) struct Cut(Vec<SocketAddr>);
 
 impl Cut {
     pub(crate) fn begin(addresses: &[SocketAddr], duration: Duration) -> Result<Cut> {
-        ensure!(
-            !addresses.iter().any(|address| is_cut(*address)),
-            "another drill is running"
-        );
+        ensure!(count_cut(addresses)? == 0, "another drill is running");
         let cut = Cut(addresses.to_vec());
         for is_ipv4 in [true, false] {
             let mut own = addresses.to_vec();
@@ -41,15 +40,13 @@ impl Cut {
                 .differs(Field::OutputInterface, &LOOPBACK)
                 .drop();
             table.add("output", "the load balancer does not answer", &rule);
-            table.overwrite(CUT, &own).context(
-                "cannot change the nftables rules; with the chart, use the container root-service",
-            )?;
+            table.overwrite(CUT, &own).context(NO_RULES)?;
         }
         Ok(cut)
     }
 
-    pub(crate) fn is_in_force(&self) -> bool {
-        self.0.iter().all(|address| is_cut(*address))
+    pub(crate) fn is_in_force(&self) -> Result<bool> {
+        Ok(count_cut(&self.0)? == self.0.len())
     }
 }
 
@@ -68,6 +65,11 @@ pub(super) fn empty(family: IpAddr) -> Table {
     Table::named("prismesh-drill", family)
 }
 
-fn is_cut(address: SocketAddr) -> bool {
-    empty(address.ip()).contains(CUT, address)
+fn count_cut(addresses: &[SocketAddr]) -> Result<usize> {
+    let mut count = 0;
+    for address in addresses {
+        let is_cut = empty(address.ip()).contains(CUT, *address);
+        count += usize::from(is_cut.context(NO_RULES)?);
+    }
+    Ok(count)
 }

@@ -157,13 +157,13 @@ impl Loader {
 /// Whether an agent may still be serving redirected connections. A bound listener counts even if
 /// the redirect is inactive, because established connections outlive the redirect.
 pub(crate) fn is_in_use(config: &Config) -> Result<bool> {
-    Ok(config.listen.iter().any(is_bound) || !active_addresses()?.is_empty())
+    Ok(count_bound(&config.listen)? > 0 || !active_addresses()?.is_empty())
 }
 
 /// Whether the nftables rules can be pointed at the new `listeners` without sending clients to a
 /// closed port. That is so if all of them are bound, or if no address is being redirected now.
 pub(crate) fn can_move_to(listeners: &[Listen]) -> Result<bool> {
-    Ok(listeners.iter().all(is_bound) || active_addresses()?.is_empty())
+    Ok(count_bound(listeners)? == listeners.len() || active_addresses()?.is_empty())
 }
 
 /// Fails if a user outside `expected` already listens on the agent's address. This keeps a package
@@ -173,7 +173,11 @@ pub(crate) fn check_no_other_agent(operator: &Settings, expected: &[u32]) -> Res
         .overlay(operator)
         .values("listen")
     {
-        for user in listener.parse().map(listening_users).unwrap_or_default() {
+        // Validation reports an invalid address.
+        let Ok(address) = listener.parse() else {
+            continue;
+        };
+        for user in listening_users(address).context("cannot list the sockets")? {
             ensure!(
                 expected.contains(&user),
                 "user {user} listens at {listener} already. If that is prismesh, use either the package or the Helm \
@@ -184,8 +188,12 @@ pub(crate) fn check_no_other_agent(operator: &Settings, expected: &[u32]) -> Res
     Ok(())
 }
 
-fn is_bound(listener: &Listen) -> bool {
-    !listening_users(listener.addr).is_empty()
+fn count_bound(listeners: &[Listen]) -> Result<usize> {
+    let mut count = 0;
+    for listener in listeners {
+        count += usize::from(!listening_users(listener.addr)?.is_empty());
+    }
+    Ok(count)
 }
 
 /// The programs whose connections to these addresses bypass the agent. Works only in CLI commands:
@@ -194,11 +202,12 @@ pub(crate) fn bypassing_programs(addresses: &[SocketAddr]) -> Result<BTreeSet<Ho
     let mut sockets = BTreeMap::new();
     for socket in Socket::all(&[], addresses)? {
         let other_end = conntrack::other_end([socket.local, socket.remote])?;
-        if socket.is_open() && !other_end.is_some_and(|[server, _]| real::is_own_address(server)) {
+        let is_local = other_end.map_or(Ok(false), |[server, _]| real::is_own_address(server))?;
+        if socket.is_open() && !is_local {
             sockets.insert(socket.inode.into(), socket.user);
         }
     }
-    let mut programs = holders(&sockets);
+    let mut programs = holders(&sockets)?;
     programs.retain(|program| !program.is_prismesh());
     Ok(programs)
 }
@@ -268,7 +277,7 @@ pub(crate) async fn connect_through(redirect: &Redirect, user: u32) -> Result<Tc
         // collide.
         let other_end = conntrack::other_end([own, address]).ok().flatten();
         let [server, source] = other_end.unwrap_or([listener, own]);
-        while peer_user(source, server) != Some(user) {
+        while peer_user(source, server)? != Some(user) {
             sleep(Duration::from_millis(10)).await;
         }
         anyhow::Ok(stream)

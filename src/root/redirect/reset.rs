@@ -64,7 +64,7 @@ pub(crate) fn send_syn(server: SocketAddr, client: SocketAddr) -> io::Result<()>
     let raw = socket2::Socket::new(Domain::for_address(server), kind, protocol)?;
     // Send only to a local address, so that the spoofed packet never leaves the node. The client's
     // address may be a VIP that has moved away.
-    if is_own_address(client) {
+    if is_own_address(client)? {
         raw.send_to(
             &syn(server, client),
             &SocketAddr::new(client.ip(), 0).into(),

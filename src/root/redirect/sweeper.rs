@@ -249,7 +249,7 @@ impl Sweeper {
             // conntrack has lost the entry, but the client is still in the nftables set of
             // redirected connections. The rules will therefore lead its next packet to the agent
             // again.
-            None if is_remembered() => guess,
+            None if is_remembered()? => guess,
             None => return Ok(ClientPath::Untracked),
         };
         let agent = all.get(&agent_end);

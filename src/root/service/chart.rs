@@ -73,7 +73,7 @@ impl PodOptions {
         let Some(secret) = self.secret.clone() else {
             return Ok(());
         };
-        if File::Enrolment.exists() {
+        if File::Enrolment.exists()? {
             return Ok(());
         }
         check_no_other_agent(&state::read_settings(OPERATOR_FILE)?, &[agent.user])?;
@@ -108,7 +108,7 @@ pub(super) async fn wait_for_first_read() {
         return;
     }
     let first_read = async {
-        while !File::Cluster.exists() {
+        while !matches!(File::Cluster.exists(), Ok(true)) {
             sleep(FIRST_READ_CHECK_INTERVAL).await;
         }
     };

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 
 use anyhow::{Error, Result, anyhow, bail};
 
-use crate::config::{OPERATOR_FILE, Settings, ca};
+use crate::config::{AGENT_FILE, ConfigError, MAX_FILE_BYTES, OPERATOR_FILE, Settings, ca};
 use crate::gossip::crypto::Keyring;
 use crate::protection::verdict::Finding;
 use crate::root::cluster::{Cluster, ClusterEndpoint};
@@ -77,7 +77,7 @@ pub(crate) fn desired(observed: Observed) -> Desired {
     let current = observed
         .operator
         .and_then(|(settings, text)| Ok((agent_settings(settings, node)?, text)));
-    let mut settings = match current {
+    let settings = match current {
         Ok((settings, text)) => {
             desired.files.push((File::Accepted, Some(text)));
             settings
@@ -99,17 +99,9 @@ pub(crate) fn desired(observed: Observed) -> Desired {
         }
     };
 
-    // Drop the paths: the generated config embeds the CA, keyring and token, so the agent reads no
-    // other file.
-    settings.ca = None;
-    settings.keyring = None;
-    settings.probe_token_file = None;
-    let agent = format!(
-        "# Written by the root service of prismesh. Make your changes in {OPERATOR_FILE}.\n{}",
-        settings.to_yaml()
-    );
-
-    desired.files.push((File::Agent, Some(agent.into())));
+    desired
+        .files
+        .push((File::Agent, Some(agent_file(settings.clone()).into())));
     match node {
         Node::Member(member) => {
             desired.problem = desired.problem.or(member.problem_of_role(&settings));
@@ -165,7 +157,32 @@ pub(crate) fn agent_settings(mut settings: Settings, node: &Node) -> Result<Sett
         }
     }
     settings.validate(None)?;
+    let file = agent_file(settings.clone());
+    if file.len() > MAX_FILE_BYTES
+        || Settings::from_yaml(AGENT_FILE.as_ref(), file.as_bytes()).is_err()
+    {
+        bail!(ConfigError::new(
+            OPERATOR_FILE,
+            format!(
+                "with the CA, the keys and the token, the settings are too large for the agent's file: {} of {MAX_FILE_BYTES} bytes",
+                file.len()
+            ),
+            "name a CA file that has only the cluster's certificates",
+        ));
+    }
     Ok(settings)
+}
+
+fn agent_file(mut settings: Settings) -> String {
+    // Drop the paths: the generated config embeds the CA, keyring and token, so the agent reads no
+    // other file.
+    settings.ca = None;
+    settings.keyring = None;
+    settings.probe_token_file = None;
+    format!(
+        "# Written by the root service of prismesh. Make your changes in {OPERATOR_FILE}.\n{}",
+        settings.to_yaml()
+    )
 }
 
 /// The agent's settings that the root service derives from the cluster, such as the seeds and the
@@ -185,6 +202,9 @@ fn found_settings(member: &MemberNode, operator: &Settings) -> Result<Settings> 
         ca_data: Some(ca::to_pem(ca::parse(&member.ca)?)),
         ..Settings::default()
     };
+    if found.redirect.is_none() && operator.redirect.is_none() {
+        found.server_name.clone_from(&cluster.common_name);
+    }
     // This setting tells the agent that the list comes from the API, where it can be forged. An
     // operator's own list needs no signatures.
     if operator.service_endpoints.is_none() {
@@ -476,6 +496,18 @@ mod tests {
             [File::Ca, File::Joined, File::Cluster].map(|file| desired.text(file)),
             ["kept"; 3]
         );
+    }
+
+    #[test]
+    fn a_file_that_the_agent_could_not_read_is_not_written() {
+        let large = format!("probe-token-data: {}", "a".repeat(MAX_FILE_BYTES - 100));
+        let after = reconcile(Some(worker()), &large, Some(""));
+        assert_eq!(
+            after.text(File::Agent),
+            reconcile(Some(worker()), "", None).text(File::Agent)
+        );
+        assert_eq!(after.text(File::Accepted), "kept");
+        assert!(format!("{:#}", after.problem.unwrap()).contains("too large"));
     }
 
     #[test]

@@ -14,7 +14,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::config::{DEFAULT_CA, OPERATOR_FILE};
-use crate::root::node::installers::{SERVICE_ACCOUNT_KEYS, first_existing};
+use crate::root::node::installers::SERVICE_ACCOUNT_KEYS;
 use crate::root::node::state::{ApiAccess, Enrolment, File, read_settings};
 
 /// Files are read again after this time even if their metadata is unchanged, because coarse
@@ -56,7 +56,12 @@ impl InputSnapshot {
             let named = [operator.ca, operator.keyring, operator.probe_token_file];
             files.extend(named.into_iter().flatten().map(PathBuf::from));
         }
-        files.extend(first_existing(SERVICE_ACCOUNT_KEYS).map(PathBuf::from));
+        files.extend(
+            SERVICE_ACCOUNT_KEYS
+                .iter()
+                .map(PathBuf::from)
+                .find(|path| path.exists()),
+        );
         if let Ok(Some(ca_file)) = File::Joined.read() {
             files.push(OsString::from_vec(ca_file).into());
         }

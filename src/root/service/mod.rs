@@ -36,7 +36,6 @@ use crate::names::{Names, SystemResolver};
 use crate::protection::verdict::Finding;
 use crate::report::output::Failure;
 use crate::report::user::check_is_uncommon;
-use crate::support::text::printable;
 use crate::world::real::runtime;
 
 mod agent_link;
@@ -86,7 +85,7 @@ impl Service {
         };
         let result = result.map_err(|error| {
             let failure = Failure::from(error);
-            log::fatal(writer, &printable(&failure.to_string()));
+            log::fatal(writer, &failure);
             Failure::Reported(failure.exit_code())
         });
         writer.finish();
@@ -134,10 +133,8 @@ impl Service {
 
 /// The operator's `log-format`. A mistake in that file is reported by the reconcile.
 fn log_format() -> LogFormat {
-    match read_settings(OPERATOR_FILE) {
-        Ok(settings) if settings.log_format.as_deref() == Some("json") => LogFormat::Json,
-        _ => LogFormat::Human,
-    }
+    let settings = read_settings(OPERATOR_FILE).unwrap_or_default();
+    settings.log_format().unwrap_or(LogFormat::Human)
 }
 
 /// Watches the Kubernetes API, if `prismesh enable` has run on this node. Reads that command's
@@ -179,6 +176,14 @@ fn assess(node: &Enrolment, cluster: &Cluster, problems: &Problems) {
     );
     let excluded = cluster.check_excluded().map_err(Into::into);
     problems.update(Topic::Excluded, &excluded);
+    problems.update(
+        Topic::KubeProxy,
+        &cluster.check_kube_proxy().map_err(Into::into),
+    );
+    problems.update(
+        Topic::SharedAddress,
+        &cluster.check_shared().map_err(Into::into),
+    );
 
     let mut own_clients = Ok(());
     if node.choices.control_plane && cluster.own_apiserver.is_some() && node.has_credentials() {

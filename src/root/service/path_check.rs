@@ -12,8 +12,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
-use tokio::time::{Instant, timeout};
+use futures_util::future::try_join_all;
+use tokio::time::Instant;
 
 use crate::agent::reporting::root_problems::PathCheck;
 use crate::config::redirect::Redirect;
@@ -30,13 +30,12 @@ use crate::root::redirect::{active_addresses, connect_through};
 use crate::root::{control_plane, pods};
 use crate::support::text::printable;
 use crate::world::real::{self, RealNet, SystemClock};
+use crate::world::shortage::is_caused_by_shortage;
 
 const RULES_REMEDY: &str =
     "look for a rule that drops or translates these connections: `nft list ruleset`";
 /// For this long after its start, the root service checks after every reconcile.
 const STARTING_TIME: Duration = Duration::from_secs(10);
-/// A name that takes longer counts as unresolved. This allows for glibc's two attempts of 5 s.
-const RESOLVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The mean time between two checks of a valid certificate. Each one costs an apiserver a handshake.
 const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_mins(5);
 
@@ -76,31 +75,10 @@ pub(super) async fn run(agent: Account, problems: &Problems, reloads: Reloads) -
             continue;
         }
 
-        let mut paths = Paths::default();
-        if let Some(host) = &config.redirect {
-            let resolved = timeout(RESOLVE_TIMEOUT, resolve(host)).await;
-            let Ok(addresses) = resolved.unwrap_or(Ok(Vec::new())) else {
-                continue;
-            };
-            paths.host = check_host(
-                &config,
-                host,
-                addresses,
-                &active,
-                agent.user,
-                &mut certificate,
-            )
-            .await;
-        }
-        let mut covered: Vec<_> = config
-            .listen
-            .iter()
-            .map(|listen| listen.addr.to_string())
-            .collect();
-        if paths.host.iter().any(Result::is_ok) {
-            covered.extend(config.redirect.as_ref().map(ToString::to_string));
-        }
-        paths.control_plane = control_plane::coverage(&covered);
+        let Ok(mut paths) = check_programs(&config, &active, agent.user, &mut certificate).await
+        else {
+            continue;
+        };
         if let Some(cluster_ip) = config.steer_pods {
             // Test whether this node has the privileges and kernel features for `--pods`. Stop
             // after the first success: they do not go away, and each test creates a network
@@ -126,48 +104,88 @@ pub(super) async fn run(agent: Account, problems: &Problems, reloads: Reloads) -
     }
 }
 
-async fn check_host(
+/// Checks the paths of all clients but pods.
+///
+/// # Errors
+/// This process cannot make the check, which says nothing about clients.
+async fn check_programs(
     config: &Config,
-    host: &HostPort,
-    addresses: Vec<SocketAddr>,
     active: &[IpAddr],
     user: u32,
     certificate: &mut CertificateCheck,
-) -> Vec<Result<(), Finding>> {
-    let addresses = real::routable(addresses);
+) -> anyhow::Result<Paths> {
+    let mut paths = Paths::default();
+    let listeners = config.listen.iter();
+    let mut covered: Vec<_> = listeners.map(|listen| listen.addr.to_string()).collect();
+    if let Some(host) = &config.redirect {
+        paths.host = check_host(config, host, active, user, certificate).await?;
+        covered.extend(
+            paths
+                .host
+                .iter()
+                .any(Result::is_ok)
+                .then(|| host.to_string()),
+        );
+    }
+    paths.control_plane = control_plane::coverage(&covered)?;
+    Ok(paths)
+}
+
+async fn check_host(
+    config: &Config,
+    host: &HostPort,
+    active: &[IpAddr],
+    user: u32,
+    certificate: &mut CertificateCheck,
+) -> anyhow::Result<Vec<Result<(), Finding>>> {
+    let addresses = real::routable(resolve(host).await?);
     if addresses.is_empty() {
-        return vec![Err(Finding::unprotected(
+        return Ok(vec![Err(Finding::unprotected(
             format!("{} does not resolve, so clients cannot connect", host.host),
             "repair DNS, or add the name to /etc/hosts",
-        ))];
+        ))]);
     }
-    let mut redirects = config.redirects(&addresses);
-    redirects.retain(|redirect| !real::is_own_address(redirect.address));
-    let results = join_all(
+    let mut redirects = Vec::new();
+    for redirect in config.redirects(&addresses) {
+        if !real::is_own_address(redirect.address)? {
+            redirects.push(redirect);
+        }
+    }
+    let results = try_join_all(
         redirects
             .iter()
             .map(|redirect| arrives(redirect, active, user)),
     )
-    .await;
+    .await?;
 
     // All addresses are redirected to the same agent, so one handshake is enough.
     if let Some(place) = results.iter().position(Result::is_ok)
         && let Err(finding) = certificate
             .check(config, host, redirects[place].address)
-            .await
+            .await?
     {
-        return vec![Err(finding)];
+        return Ok(vec![Err(finding)]);
     }
-    results
+    Ok(results)
 }
 
-async fn arrives(redirect: &Redirect, active: &[IpAddr], user: u32) -> Result<(), Finding> {
+async fn arrives(
+    redirect: &Redirect,
+    active: &[IpAddr],
+    user: u32,
+) -> anyhow::Result<Result<(), Finding>> {
     // Connect only if the redirect is active. Otherwise the test connection would reach an
     // apiserver, which would log a TLS handshake error.
-    check_is_active(redirect.address, active)?;
+    if let Err(finding) = check_is_active(redirect.address, active) {
+        return Ok(Err(finding));
+    }
     match connect_through(redirect, user).await {
-        Ok(_) => Ok(()),
-        Err(error) => Err(Finding::unprotected(format!("{error:#}"), RULES_REMEDY)),
+        Ok(_) => Ok(Ok(())),
+        Err(error) if is_caused_by_shortage(&error) => Err(error),
+        Err(error) => Ok(Err(Finding::unprotected(
+            format!("{error:#}"),
+            RULES_REMEDY,
+        ))),
     }
 }
 
@@ -221,9 +239,9 @@ impl CertificateCheck {
         config: &Config,
         host: &HostPort,
         address: SocketAddr,
-    ) -> Result<(), Finding> {
+    ) -> anyhow::Result<Result<(), Finding>> {
         if Instant::now() >= self.due {
-            self.result = handshake(config, host, address).await;
+            self.result = handshake(config, host, address).await?;
             let pause = if self.result.is_ok() {
                 self.backoff = Backoff::default();
                 CERTIFICATE_CHECK_INTERVAL.mul_f64(rand::random_range(0.75..1.25))
@@ -232,33 +250,34 @@ impl CertificateCheck {
             };
             self.due = Instant::now() + pause;
         }
-        self.result.clone()
+        Ok(self.result.clone())
     }
 }
 
-async fn handshake(config: &Config, host: &HostPort, address: SocketAddr) -> Result<(), Finding> {
+async fn handshake(
+    config: &Config,
+    host: &HostPort,
+    address: SocketAddr,
+) -> anyhow::Result<Result<(), Finding>> {
     // Skip the check if the CA is missing or invalid, because the agent reports that itself.
     let ca = config.ca.as_deref().unwrap_or_default().as_bytes();
     let name = host.host.to_string();
-    let Ok(trust) = Trust::of_client(Arc::new(SystemClock), Some(ca), None, &name) else {
-        return Ok(());
+    let Ok(trust) = Trust::of_client(Arc::new(SystemClock), Some(ca), &name) else {
+        return Ok(Ok(()));
     };
-    let inspection = trust
-        .inspect_as_client(&RealNet, address)
-        .await
-        .map_err(|error| {
-            Finding::unprotected(
-                printable(&format!(
-                    "a request to {host} through the agent has failed: {error:#}"
-                )),
-                "check the apiservers and the network",
-            )
-        })?;
-    match inspection.rejection.or(inspection.validity_problem) {
-        None => Ok(()),
-        Some(problem) => Err(Finding::unprotected(
-            printable(&format!("clients of {host} reject an apiserver: {problem}")),
-            format!("give all apiservers valid certificates for {name}"),
-        )),
-    }
+    let (reason, remedy) = match trust.inspect_as_client(&RealNet, address).await {
+        Err(error) if is_caused_by_shortage(&error) => return Err(error),
+        Err(error) => (
+            format!("a request to {host} through the agent has failed: {error:#}"),
+            "check the apiservers and the network".to_owned(),
+        ),
+        Ok(inspection) => match inspection.rejection.or(inspection.validity_problem) {
+            None => return Ok(Ok(())),
+            Some(problem) => (
+                format!("the certificate of an apiserver behind {host} is rejected: {problem}"),
+                format!("give all apiservers valid certificates for {name}"),
+            ),
+        },
+    };
+    Ok(Err(Finding::unprotected(printable(&reason), remedy)))
 }

@@ -17,7 +17,6 @@ use tokio::time::sleep;
 use crate::agent::process::root_link::AgentReport;
 use crate::engine::event::{ProbeLimits, ProbeOutcome, ProbeRequest};
 use crate::probe::{TlsProber, Trust};
-use crate::root::kubernetes::APISERVER_NAME;
 use crate::root::node::state::{File, Writer, agent_config};
 use crate::root::node::user::Account;
 use crate::world::real::{RealNet, SystemClock};
@@ -35,14 +34,14 @@ const APISERVER_START_TIME: Duration = Duration::from_secs(10);
 pub(super) async fn run(agent: Account, mut reports: watch::Receiver<AgentReport>) -> Infallible {
     let mut pause = MIN_RECHECK_INTERVAL;
     loop {
-        if !File::NeedsToken.exists() {
+        if matches!(File::NeedsToken.exists(), Ok(false)) {
             let _ = reports.wait_for(|report| report.is_probe_refused).await;
         }
         // Ignore errors, because this loop tries again.
         let _ = check(agent).await;
         // Once apiservers are known to refuse anonymous probes, check less and less often whether
         // they still do, because that rarely changes.
-        pause = if File::NeedsToken.exists() {
+        pause = if matches!(File::NeedsToken.exists(), Ok(true)) {
             (2 * pause).min(MAX_RECHECK_INTERVAL)
         } else {
             MIN_RECHECK_INTERVAL
@@ -54,15 +53,21 @@ pub(super) async fn run(agent: Account, mut reports: watch::Receiver<AgentReport
 async fn check(agent: Account) -> Result<()> {
     let config = agent_config().await?;
     let ca = config.ca.unwrap_or_default();
-    let is_needed = is_needed(ca.as_bytes(), &config.service_endpoints).await?;
+    let is_needed = is_needed(
+        ca.as_bytes(),
+        &config.server_name,
+        &config.service_endpoints,
+    )
+    .await?;
     let writer = Writer::lock(agent.group).await?;
     writer.write(File::NeedsToken, is_needed.then_some(b""))?;
     Ok(())
 }
 
-/// Whether one of these apiservers refuses anonymous probes. Fails if none answers.
-pub(crate) async fn is_needed(ca: &[u8], apiservers: &[SocketAddr]) -> Result<bool> {
-    let trust = Trust::of_client(Arc::new(SystemClock), Some(ca), None, APISERVER_NAME)?;
+/// Whether one of these apiservers refuses anonymous probes. Fails if none answers with a certificate
+/// for `name`.
+pub(crate) async fn is_needed(ca: &[u8], name: &str, apiservers: &[SocketAddr]) -> Result<bool> {
+    let trust = Trust::of_client(Arc::new(SystemClock), Some(ca), name)?;
     let prober = TlsProber::new(Arc::new(RealNet), Clock::start(), trust);
     let answers = join_all(apiservers.iter().map(|address| refuses(&prober, *address))).await;
     answers

@@ -66,7 +66,7 @@ pub(crate) async fn node() -> Result<Node> {
             member.secret = store::copy()?;
             Ok(Node::Member(member.into()))
         }
-        None if enrolment.is_pod() || File::Joined.exists() => {
+        None if enrolment.is_pod() || File::Joined.exists()? => {
             bail!("the root service has not yet read the cluster from the API")
         }
         None => Ok(Node::Outside),
@@ -78,12 +78,12 @@ pub(crate) fn membership(enrolment: &Enrolment, cluster: Cluster) -> Result<Memb
     // If the kubeconfig is unreadable, use the saved CA. The API watcher reports the error.
     let (ca, ca_file) = match Kubeconfig::of(&enrolment.access) {
         Ok(Kubeconfig { ca, ca_file, .. }) => {
-            (ca, Some(ca_file.unwrap_or_else(|| installed_ca(enrolment))))
+            (ca, Some(ca_file.unwrap_or(installed_ca(enrolment)?)))
         }
         Err(_) => (File::Ca.read()?.unwrap_or_default(), None),
     };
     let mut probe_token = None;
-    if File::NeedsToken.exists() {
+    if File::NeedsToken.exists()? {
         probe_token = File::ProbeToken.read()?;
     }
     Ok(MemberNode {
@@ -100,16 +100,18 @@ pub(crate) fn membership(enrolment: &Enrolment, cluster: Cluster) -> Result<Memb
 
 /// Guesses the path of the installer's CA file, for a kubeconfig that embeds the CA instead of
 /// naming a file.
-fn installed_ca(enrolment: &Enrolment) -> PathBuf {
-    match (
-        first_existing(CA_FILES),
-        &enrolment.choices.service_account_key,
-    ) {
-        (Some(usual), _) => usual.into(),
-        // kubeadm keeps `ca.crt` next to the service-account key, in its `certificatesDir`.
-        (None, Some(key)) => key.with_file_name("ca.crt"),
-        (None, None) => DEFAULT_CA.into(),
-    }
+fn installed_ca(enrolment: &Enrolment) -> Result<PathBuf> {
+    Ok(
+        match (
+            first_existing(CA_FILES)?,
+            &enrolment.choices.service_account_key,
+        ) {
+            (Some(usual), _) => usual.into(),
+            // kubeadm keeps `ca.crt` next to the service-account key, in its `certificatesDir`.
+            (None, Some(key)) => key.with_file_name("ca.crt"),
+            (None, None) => DEFAULT_CA.into(),
+        },
+    )
 }
 
 pub(crate) async fn observe(node: Node) -> Observed {
@@ -148,7 +150,7 @@ async fn accepted_settings(text: &[u8], node: &Node) -> Result<Settings> {
     {
         return Ok(settings);
     }
-    ensure!(File::Agent.exists(), "the agent has no content to keep");
+    ensure!(File::Agent.exists()?, "the agent has no content to keep");
     let mut settings = Settings::from_yaml(OPERATOR_FILE.as_ref(), text)?;
     let agent = state::read_settings(AGENT_FILE)?;
     settings.keyring_data = agent.keyring_data;

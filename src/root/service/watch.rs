@@ -28,11 +28,13 @@ use crate::protection::verdict::Finding;
 use crate::root::cluster::{Cluster, ClusterEndpoint, ClusterInputs, ListChange};
 use crate::root::keys::store::{self, SecretStore};
 use crate::root::kubernetes::objects::Objects;
-use crate::root::kubernetes::{API_TIMEOUT, Backoff, Client, Kubeconfig, is_refused};
+use crate::root::kubernetes::{
+    API_TIMEOUT, Backoff, Client, Kubeconfig, WRITE_TIMEOUT, is_refused,
+};
 use crate::root::node::state::{self, ApiAccess, Enrolment, File, Reloads, Writer};
 use crate::root::node::user::Account;
 use crate::root::problems::{Problems, Topic};
-use crate::support::text::{list, printable};
+use crate::support::text::list;
 use crate::world::real::on_own_thread;
 
 /// How often the stored cluster state is recomputed without a watch event. This must be one minute,
@@ -44,7 +46,7 @@ const CONFIRMATION_INTERVAL: Duration = Duration::from_secs(20);
 /// permissions before therefore reports a denial only after this time.
 const DENIAL_GRACE: Duration = Duration::from_secs(15);
 /// The time for a repair of the Secrets, during which the watches are not read.
-const REPAIR_TIMEOUT: Duration = Duration::from_secs(30);
+const REPAIR_TIMEOUT: Duration = WRITE_TIMEOUT;
 /// After an established watch has failed, the nodes spread their next attempts over this time.
 const RECONNECT_SPREAD: Duration = Duration::from_secs(15);
 /// A watch that has lasted for this long counts as established.
@@ -81,12 +83,13 @@ pub(super) async fn run(
     }
 }
 
-/// The local data whose change restarts the API watches: the CA, the operator's settings, the
-/// marker that the node has joined, and the kubeconfig.
+/// The local data whose change restarts the API watches: the token, the CA, the operator's settings,
+/// the marker that the node has joined, and the kubeconfig.
 fn local_inputs(node: &Enrolment) -> Vec<Option<Vec<u8>>> {
-    let ca = Kubeconfig::of(&node.access).ok().map(|usable| usable.ca);
+    let usable = Kubeconfig::of(&node.access).ok();
     let mut inputs = vec![
-        ca,
+        usable.as_ref().and_then(Kubeconfig::token),
+        usable.map(|usable| usable.ca),
         File::Accepted.read().ok().flatten(),
         File::Joined.read().ok().flatten(),
     ];
@@ -98,7 +101,7 @@ fn local_inputs(node: &Enrolment) -> Vec<Option<Vec<u8>>> {
 
 /// The last valid copy of the operator's config file. In a new pod, that copy does not exist yet.
 fn operator_settings() -> Result<Settings> {
-    if File::Accepted.exists() {
+    if File::Accepted.exists()? {
         state::read_settings(&File::Accepted.path())
     } else {
         state::read_settings(OPERATOR_FILE)
@@ -141,7 +144,7 @@ struct Watcher<'a> {
 
 impl Watcher<'_> {
     async fn repeat_sessions(&mut self) -> Infallible {
-        if !self.node.has_credentials() && !File::Joined.exists() {
+        if !self.node.has_credentials() && matches!(File::Joined.exists(), Ok(false)) {
             info!("waiting until this node has joined a cluster");
             for topic in [Topic::Membership, Topic::Api, Topic::Rbac, Topic::Secret] {
                 self.problems.update(topic, &Ok(()));
@@ -185,13 +188,13 @@ impl Watcher<'_> {
         // log the error. Add it to the node's verdict if it persists, if it is a 401, or if this
         // node has never read the API. A new pod has not had the time for that yet.
         let is_new_pod = self.node.is_pod() && self.started.elapsed() < chart::FIRST_READ_TIME;
-        let is_first = !File::Cluster.exists() && !is_new_pod;
+        let is_first = matches!(File::Cluster.exists(), Ok(false)) && !is_new_pod;
         let is_refusal = is_refused(&error, StatusCode::UNAUTHORIZED);
         let persists = backoff.0 >= Backoff::MAX && !self.is_newly_denied();
         if is_first || is_refusal || persists {
             self.problems.update::<()>(Topic::Api, &Err(error));
         } else {
-            info!("{}", printable(&format!("{error:#}")));
+            info!("{error:#}");
         }
         // In the Helm chart's pod, the agent's configuration is not generated until the cluster
         // file exists. Write an empty file, so that the agent can start and report the failure.
@@ -218,7 +221,7 @@ impl Watcher<'_> {
         if !has_rbac {
             self.denied_since.get_or_insert_with(Instant::now);
         }
-        if has_rbac || !File::Secret.exists() || !self.is_newly_denied() {
+        if has_rbac || !File::Secret.exists()? || !self.is_newly_denied() {
             self.problems
                 .update(Topic::Rbac, &self.check_rbac(&reading.objects));
         }
@@ -313,7 +316,9 @@ impl Watcher<'_> {
         let (known, access) = (Cluster::last_known()?, &self.node.access);
         let operator = operator_settings()?;
         let change = |reading: &Reading| known.compare(&reading.objects.listed, &operator);
-        let (own, apiservers) = (kubeconfig.clone(), known.apiservers());
+        let (mut own, apiservers) = (kubeconfig.clone(), known.apiservers());
+        // kubelet may use its own apiserver, by an address that the others' certificates lack.
+        own.apiserver_names.extend(known.verified_name());
         let client = self.client(move || Client::new(&own, &apiservers)).await?;
         let mut usual = pin!(async {
             let objects = Objects::fetch(&client, access).await?;
@@ -331,7 +336,7 @@ impl Watcher<'_> {
         if let Some(server) = server.await? {
             let own = kubeconfig.clone();
             let direct = self
-                .client(move || Client::of_load_balancer(&own, server))
+                .client(move || Client::of_load_balancer(&own, &server))
                 .await?;
             if let Ok(objects) = Objects::fetch(&direct, access).await {
                 let client = match first {

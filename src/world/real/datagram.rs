@@ -26,6 +26,7 @@ use tokio::net::UdpSocket;
 
 use super::netlink::has_local_route;
 use crate::world::address::{covers, dialable, wildcard_for};
+use crate::world::shortage::is_shortage;
 use crate::world::{BoxFuture, Datagram, DatagramSocket, Received};
 
 /// The UDP receive buffer size, large enough for the burst of gossip when 5,000 workers start at
@@ -51,7 +52,7 @@ impl Datagram for RealDatagram {
     }
 
     fn is_own_address(&self, ip: IpAddr) -> bool {
-        is_own_address(SocketAddr::new(ip, 0))
+        is_own_address(SocketAddr::new(ip, 0)).unwrap_or(false)
     }
 }
 
@@ -69,42 +70,43 @@ pub(super) fn allow_nonlocal(socket: &Socket, addr: SocketAddr) -> io::Result<()
 /// Checks for a route of type `local`, because simpler tests fail. Comparing the source address
 /// misses secondary addresses, such as a keepalived VIP. Listing interfaces misses local routes. A
 /// trial `bind` always succeeds with `ip_nonlocal_bind`.
-pub(crate) fn is_own_address(addr: SocketAddr) -> bool {
+pub(crate) fn is_own_address(addr: SocketAddr) -> io::Result<bool> {
     let ip = dialable(addr).ip();
     if ip.is_loopback() {
-        return true;
+        return Ok(true);
     }
-    has_local_route(ip).unwrap_or_else(|_| {
+    match has_local_route(ip) {
         // There is no route, or a sandbox forbids netlink. Fall back to comparing the source
         // address, which detects primary addresses only.
-        let source = RealDatagram.source_address_for(SocketAddr::new(ip, 9));
-        source.is_ok_and(|source| source == ip)
-    })
+        Err(error) if !is_shortage(&error) => Ok(source_for(SocketAddr::new(ip, 9))? == Some(ip)),
+        answer => answer,
+    }
 }
 
 /// Whether a dial to `addr` arrives at one of these listeners, which can have wildcard addresses.
-pub(crate) fn reaches(addr: SocketAddr, listeners: &[SocketAddr]) -> bool {
-    listeners.iter().any(|&listener| {
-        addr == listener || covers(listener, dialable(addr)) && is_own_address(addr)
-    })
+pub(crate) fn reaches(addr: SocketAddr, listeners: &[SocketAddr]) -> io::Result<bool> {
+    let mut all = listeners.iter();
+    Ok(listeners.contains(&addr)
+        || all.any(|listener| covers(*listener, dialable(addr))) && is_own_address(addr)?)
 }
 
-pub(crate) fn has_route(to: SocketAddr) -> bool {
+/// The address from which the network of this thread would connect to `to`; [`None`] without a route.
+pub(crate) fn source_for(to: SocketAddr) -> io::Result<Option<IpAddr>> {
     match RealDatagram.source_address_for(to) {
-        Ok(_) => true,
-        // These errors mean that no UDP port was free for the check, and say nothing about routes.
-        // Assume that there is a route, because any local user can use up the ports.
-        Err(error) => matches!(
-            error.kind(),
-            io::ErrorKind::AddrInUse | io::ErrorKind::WouldBlock
-        ),
+        Err(error) if is_shortage(&error) => Err(error),
+        source => Ok(source.ok()),
     }
+}
+
+/// Whether there is certainly no route to `to`.
+pub(crate) fn lacks_route(to: SocketAddr) -> bool {
+    matches!(source_for(to), Ok(None))
 }
 
 /// Removes the addresses that have no route. If none has a route, returns all of them.
 pub(crate) fn routable(mut addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
-    if addresses.len() > 1 && addresses.iter().copied().any(has_route) {
-        addresses.retain(|addr| has_route(*addr));
+    if addresses.len() > 1 && !addresses.iter().copied().all(lacks_route) {
+        addresses.retain(|addr| !lacks_route(*addr));
     }
     addresses
 }

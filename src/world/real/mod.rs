@@ -18,17 +18,17 @@ mod wall;
 
 pub(crate) use apiserver_cpu::sample_apiserver;
 pub use datagram::{RealDatagram, RealDatagramSocket};
-pub(crate) use datagram::{has_route, is_own_address, reaches, routable};
+pub(crate) use datagram::{is_own_address, lacks_route, reaches, routable, source_for};
 pub(crate) use link::Link;
 pub use net::{RealListener, RealNet};
 pub(crate) use net::{
     answer_at_once, dial_from_own_port, socket_for_any_mtu, socket_of, stream_of,
 };
-pub(crate) use place::Place;
+pub(crate) use place::{Place, Readers};
 pub(crate) use process::ProcessStats;
 pub(crate) use runtime::runtime;
-pub use store::Files;
-pub(crate) use store::open_regular;
+pub use store::{Files, read_file};
+pub(crate) use store::{exists, open_regular};
 #[cfg(test)]
 pub(crate) use tcp_info::ack_state;
 pub(crate) use thread::on_own_thread;

@@ -19,7 +19,7 @@ use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
-use super::datagram::{allow_nonlocal, has_route};
+use super::datagram::{allow_nonlocal, lacks_route};
 use super::sock_diag;
 use super::socket_table::canonical;
 use super::tcp_info::{ack_state, silence};
@@ -106,7 +106,7 @@ async fn dial(socket: TcpSocket, to: SocketAddr) -> io::Result<Box<dyn Stream>> 
 /// against the endpoint's health. The kernel's `EADDRNOTAVAIL` is ambiguous: it can also mean that
 /// this node has no source address from which to reach `to`.
 fn dial_error(error: io::Error, to: SocketAddr) -> io::Error {
-    if error.kind() == io::ErrorKind::AddrNotAvailable && has_route(to) {
+    if error.kind() == io::ErrorKind::AddrNotAvailable && !lacks_route(to) {
         return io::Error::from_raw_os_error(libc::EADDRINUSE);
     }
     error

@@ -247,6 +247,23 @@ pub(crate) fn has_peer_namespaces() -> io::Result<bool> {
     Ok(!exchange_at_most(libc::NETLINK_ROUTE, &request, 1)?.is_empty())
 }
 
+/// Whether this network namespace has an interface that is up, besides loopback. The kernel puts
+/// idle tunnels, such as `tunl0`, into every namespace.
+pub(crate) fn has_active_interface() -> io::Result<bool> {
+    const MAX_INTERFACES: usize = 64;
+    let request = message(libc::RTM_GETLINK, NLM_F_DUMP, &[0; 16], &attributes());
+    for answer in exchange_at_most(libc::NETLINK_ROUTE, &request, MAX_INTERFACES)? {
+        // `struct ifinfomsg`.
+        let mut link = answer.as_slice();
+        let _family_type_and_index: [u8; 8] = take(&mut link)?;
+        let flags = i32::from_ne_bytes(take(&mut link)?);
+        if flags & (libc::IFF_UP | libc::IFF_LOOPBACK) == libc::IFF_UP {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
 /// Whether `ip route get IP` would show the type `local`. Fails if there is no route.
 pub(super) fn has_local_route(ip: IpAddr) -> io::Result<bool> {
     // `struct rtmsg`. A query needs only the family and the length of the prefix.

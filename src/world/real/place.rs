@@ -5,10 +5,10 @@
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
-use std::fs::File;
+use std::fs::{File, Permissions};
 use std::io::{self, Read as _, Write as _};
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::{MetadataExt as _, fchown};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{self, AtFlags, Mode, OFlags, XattrFlags};
@@ -25,6 +25,19 @@ const ACCESS_ATTRIBUTES: [&str; 4] = [
     "system.nfs4_acl",
     "system.posix_acl_access",
 ];
+
+/// Who may use a new file.
+#[derive(Clone, Copy)]
+pub(crate) enum Readers<'a> {
+    /// Mode 0600.
+    Owner,
+    /// The owner and the permissions of another file.
+    As(&'a File),
+    Given {
+        mode: u32,
+        group: u32,
+    },
+}
 
 /// A resolved path: an open directory and a file name, which need not exist. The name was not a
 /// symbolic link when it was resolved, and no method follows a link that appears later.
@@ -142,12 +155,19 @@ impl Place {
         }
     }
 
-    /// Creates a new file, with mode 0600 or with the owner and permissions of `template`.
-    pub(crate) fn create(&self, bytes: &[u8], template: Option<&File>) -> io::Result<File> {
+    /// Creates a new file. It is locked until the result is dropped.
+    pub(crate) fn create(&self, bytes: &[u8], readers: Readers<'_>) -> io::Result<File> {
         let mut file = self.open(OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL)?;
+        // Some file systems have no locks. Temporary files are then never taken for abandoned.
+        let _ = file.try_lock();
         // Set the permissions before writing, so that the content is never exposed to other users.
-        let written = template
-            .map_or(Ok(()), |template| copy_access(&file, template))
+        let permitted = match readers {
+            Readers::Owner => Ok(()),
+            Readers::As(template) => copy_access(&file, template),
+            Readers::Given { mode, group } => fchown(&file, None, Some(group))
+                .and_then(|()| file.set_permissions(Permissions::from_mode(mode))),
+        };
+        let written = permitted
             .and_then(|()| file.write_all(bytes))
             .and_then(|()| file.sync_all());
         written.inspect_err(|_| drop(self.remove()))?;
@@ -156,19 +176,13 @@ impl Place {
 
     /// As [`Place::create`], but replaces an existing file atomically. After an error the old
     /// content remains.
-    pub(crate) fn write(&self, bytes: &[u8], template: Option<&File>) -> io::Result<File> {
+    pub(crate) fn write(&self, bytes: &[u8], readers: Readers<'_>) -> io::Result<File> {
         self.check_is_regular()?;
+        // Litter is no reason to fail.
+        let _ = self.remove_abandoned();
         let directory = &self.directory;
-        let temporary = Place {
-            directory: directory.try_clone()?,
-            name: format!(
-                ".{}.{:016x}.tmp",
-                self.name.display(),
-                rand::random::<u64>()
-            )
-            .into(),
-        };
-        let file = temporary.create(bytes, template)?;
+        let temporary = self.temporary(rand::random())?;
+        let file = temporary.create(bytes, readers)?;
         fs::renameat(directory, &temporary.name, directory, &self.name)
             .inspect_err(|_| drop(temporary.remove()))?;
         // Sync the directory so that the rename survives a power failure. Only log an error,
@@ -179,6 +193,33 @@ impl Place {
             tracing::debug!(%error, "cannot flush a directory");
         }
         Ok(file)
+    }
+
+    fn temporary(&self, number: u64) -> io::Result<Place> {
+        Ok(Place {
+            directory: self.directory.try_clone()?,
+            name: format!(".{}.{number:016x}.tmp", self.name.display()).into(),
+        })
+    }
+
+    /// Removes the temporary files of writers that were killed. A living writer has its file locked.
+    fn remove_abandoned(&self) -> io::Result<()> {
+        let listing = fs::openat(&self.directory, ".", OFlags::CLOEXEC, Mode::empty())?;
+        let prefix = format!(".{}.", self.name.display());
+        for entry in fs::Dir::new(listing)? {
+            let name = entry?.file_name().to_string_lossy().into_owned();
+            let number = name
+                .strip_prefix(&prefix)
+                .and_then(|rest| rest.strip_suffix(".tmp"));
+            if let Some(Ok(number)) = number.map(|hex| u64::from_str_radix(hex, 16)) {
+                let temporary = self.temporary(number)?;
+                let file = temporary.open(OFlags::NONBLOCK);
+                if file.is_ok_and(|file| file.try_lock().is_ok()) {
+                    temporary.remove()?;
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Replaces the file that [`Place::read`] returned, keeping its owner and permissions. Fails if
@@ -192,7 +233,7 @@ impl Place {
                 "another program has just changed it; try again",
             ));
         }
-        self.write(bytes, Some(old))
+        self.write(bytes, Readers::As(old))
     }
 
     pub(crate) fn remove(&self) -> io::Result<()> {

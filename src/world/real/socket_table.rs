@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::{fmt, io};
 
 use procfs::process::{FDTarget, Process, all_processes};
+use procfs::{ProcError, ProcResult};
 
 use super::sock_diag::{Socket, TCP_ESTABLISHED};
 use crate::support::text::printable;
@@ -41,18 +42,26 @@ impl fmt::Display for Holder {
 
 /// The processes with a listening or connected socket bound to `addr`; [`None`] if there is no such
 /// socket. Only root sees the processes of other users.
-pub(crate) fn holders_of(protocol: Protocol, addr: SocketAddr) -> Option<BTreeSet<Holder>> {
-    let found = sockets_at(protocol, addr);
-    (!found.is_empty()).then(|| holders(&found))
+pub(crate) fn holders_of(
+    protocol: Protocol,
+    addr: SocketAddr,
+) -> io::Result<Option<BTreeSet<Holder>>> {
+    let found = sockets(protocol, |local, _| {
+        covers(local, addr) || covers(addr, local)
+    })?;
+    if found.is_empty() {
+        return Ok(None);
+    }
+    holders(&found).map(Some)
 }
 
 /// The UIDs that own the TCP listeners at `addr`. Works in a container too, where the owning
 /// processes may be invisible.
-pub(crate) fn listening_users(addr: SocketAddr) -> BTreeSet<u32> {
+pub(crate) fn listening_users(addr: SocketAddr) -> io::Result<BTreeSet<u32>> {
     let found = sockets(Protocol::Tcp, |local, remote| {
         covers(local, addr) && remote.port() == 0
-    });
-    found.into_values().collect()
+    })?;
+    Ok(found.into_values().collect())
 }
 
 /// A listening TCP socket.
@@ -63,47 +72,49 @@ pub(super) struct Listening {
 }
 
 /// The socket that would accept a connection to `addr`.
-pub(super) fn listener_at(addr: SocketAddr) -> Option<Listening> {
+pub(super) fn listener_at(addr: SocketAddr) -> io::Result<Option<Listening>> {
     let nowhere: IpAddr = match addr {
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
-    let (inode, user) = match Socket::find(addr, SocketAddr::new(nowhere, 0)) {
-        Ok(socket) => (socket.inode.into(), socket.user),
+    let found = match Socket::find(addr, SocketAddr::new(nowhere, 0)) {
+        Ok(socket) => Some((socket.inode.into(), socket.user)),
         // A kernel without `sock_diag` gives the same error as one without that socket.
         Err(_) => {
             let is_wanted = |local, remote: SocketAddr| covers(local, addr) && remote.port() == 0;
-            sockets(Protocol::Tcp, is_wanted).pop_first()?
+            sockets(Protocol::Tcp, is_wanted)?.pop_first()
         }
     };
-    Some(Listening { inode, user })
+    Ok(found.map(|(inode, user)| Listening { inode, user }))
 }
 
 /// The socket that listens at exactly `addr` in the network of this process.
-pub(super) fn listener_bound_to(process: &Process, addr: SocketAddr) -> Option<Listening> {
+pub(super) fn listener_bound_to(
+    process: &Process,
+    addr: SocketAddr,
+) -> io::Result<Option<Listening>> {
     let is_wanted = |local, remote: SocketAddr| local == addr && remote.port() == 0;
-    let (inode, user) = sockets_beside(process, Protocol::Tcp, is_wanted).pop_first()?;
-    Some(Listening { inode, user })
+    let found = sockets_beside(process, Protocol::Tcp, is_wanted)?.pop_first();
+    Ok(found.map(|(inode, user)| Listening { inode, user }))
 }
 
-fn sockets_at(protocol: Protocol, addr: SocketAddr) -> BTreeMap<u64, u32> {
-    sockets(protocol, |local, _| {
-        covers(local, addr) || covers(addr, local)
-    })
-}
-
-/// Whether the process has a TCP connection to an address for which `is_server` is true.
-pub(crate) fn is_client_of(pid: i32, is_server: impl Fn(SocketAddr) -> bool) -> bool {
-    let found = sockets(Protocol::Tcp, |_, remote| is_server(remote));
-    Process::new(pid).is_ok_and(|process| holder(&process, &found).is_some())
+/// The addresses to which the process has TCP connections.
+pub(crate) fn servers_of(pid: i32) -> io::Result<BTreeSet<SocketAddr>> {
+    let Some(process) = if_visible(Process::new(pid))? else {
+        return Ok(BTreeSet::new());
+    };
+    let held = held_by(&process)?;
+    let rows = rows(&process, Protocol::Tcp)?.into_iter();
+    let own = rows.filter(|row| held.contains(&row.inode) && row.remote.port() != 0);
+    Ok(own.map(|row| row.remote).collect())
 }
 
 /// The UID of the local process that accepted this TCP connection; [`None`] if none has yet. An
 /// accepted socket belongs to the user that called `accept`, not the one that bound the port.
-pub(crate) fn peer_user(own: SocketAddr, peer: SocketAddr) -> Option<u32> {
+pub(crate) fn peer_user(own: SocketAddr, peer: SocketAddr) -> io::Result<Option<u32>> {
     // Ask the kernel for this one socket (`sock_diag`). Scanning `/proc/net/tcp` is only the
     // fallback, because any user can make it slow by opening many sockets.
-    ask_for_peer_user(own, peer).unwrap_or_else(|_| peer_user_in_table(own, peer))
+    ask_for_peer_user(own, peer).or_else(|_| peer_user_in_table(own, peer))
 }
 
 fn ask_for_peer_user(own: SocketAddr, peer: SocketAddr) -> io::Result<Option<u32>> {
@@ -111,21 +122,19 @@ fn ask_for_peer_user(own: SocketAddr, peer: SocketAddr) -> io::Result<Option<u32
     Ok((socket.state == TCP_ESTABLISHED && socket.inode != 0).then_some(socket.user))
 }
 
-fn peer_user_in_table(own: SocketAddr, peer: SocketAddr) -> Option<u32> {
+fn peer_user_in_table(own: SocketAddr, peer: SocketAddr) -> io::Result<Option<u32>> {
     let found = sockets(Protocol::Tcp, |local, remote| {
         local == canonical(peer) && remote == canonical(own)
-    });
-    found.into_values().max()
+    })?;
+    Ok(found.into_values().max())
 }
 
 /// The inode and the owner of each socket for which `is_wanted(local, remote)` is true.
 fn sockets(
     protocol: Protocol,
     is_wanted: impl Fn(SocketAddr, SocketAddr) -> bool,
-) -> BTreeMap<u64, u32> {
-    let own = Process::myself();
-    own.map(|own| sockets_beside(&own, protocol, is_wanted))
-        .unwrap_or_default()
+) -> io::Result<BTreeMap<u64, u32>> {
+    sockets_beside(&Process::myself().map_err(to_io)?, protocol, is_wanted)
 }
 
 /// The same in the network of any process.
@@ -133,32 +142,58 @@ fn sockets_beside(
     process: &Process,
     protocol: Protocol,
     is_wanted: impl Fn(SocketAddr, SocketAddr) -> bool,
-) -> BTreeMap<u64, u32> {
-    // A table that cannot be read counts as empty: the kernel may have no IPv6.
-    let rows: Vec<_> = match protocol {
-        Protocol::Tcp => process
-            .tcp()
-            .into_iter()
-            .chain(process.tcp6())
-            .flatten()
-            .map(|row| (row.local_address, row.remote_address, row.inode, row.uid))
-            .collect(),
-        Protocol::Udp => process
-            .udp()
-            .into_iter()
-            .chain(process.udp6())
-            .flatten()
-            .map(|row| (row.local_address, row.remote_address, row.inode, row.uid))
-            .collect(),
+) -> io::Result<BTreeMap<u64, u32>> {
+    let mut rows = rows(process, protocol)?;
+    // Skip sockets that no process holds (inode 0): those not accepted yet, or already closed.
+    rows.retain(|row| row.inode != 0 && is_wanted(row.local, row.remote));
+    Ok(rows.iter().map(|row| (row.inode, row.user)).collect())
+}
+
+struct Row {
+    local: SocketAddr,
+    remote: SocketAddr,
+    inode: u64,
+    user: u32,
+}
+
+fn rows(process: &Process, protocol: Protocol) -> io::Result<Vec<Row>> {
+    let row = |local, remote, inode, user| Row {
+        local: canonical(local),
+        remote: canonical(remote),
+        inode,
+        user,
     };
-    let mut found = BTreeMap::new();
-    for (local, remote, inode, user) in rows {
-        // Skip sockets that no process holds (inode 0): those not accepted yet, or already closed.
-        if inode != 0 && is_wanted(canonical(local), canonical(remote)) {
-            found.insert(inode, user);
+    // A kernel without IPv6 lacks the second table.
+    Ok(match protocol {
+        Protocol::Tcp => {
+            let tables = [if_visible(process.tcp())?, if_visible(process.tcp6())?];
+            let all = tables.into_iter().flatten().flatten();
+            all.map(|tcp| row(tcp.local_address, tcp.remote_address, tcp.inode, tcp.uid))
+                .collect()
         }
+        Protocol::Udp => {
+            let tables = [if_visible(process.udp())?, if_visible(process.udp6())?];
+            let all = tables.into_iter().flatten().flatten();
+            all.map(|udp| row(udp.local_address, udp.remote_address, udp.inode, udp.uid))
+                .collect()
+        }
+    })
+}
+
+/// [`None`] if a file of `/proc` is missing or forbidden, as when its process has ended or belongs to
+/// another user.
+fn if_visible<T>(read: ProcResult<T>) -> io::Result<Option<T>> {
+    match read {
+        Err(ProcError::NotFound(_) | ProcError::PermissionDenied(_)) => Ok(None),
+        read => read.map(Some).map_err(to_io),
     }
-    found
+}
+
+fn to_io(error: ProcError) -> io::Error {
+    match error {
+        ProcError::Io(error, _) => error,
+        other => io::Error::other(other),
+    }
 }
 
 pub(super) fn canonical(addr: SocketAddr) -> SocketAddr {
@@ -166,24 +201,32 @@ pub(super) fn canonical(addr: SocketAddr) -> SocketAddr {
 }
 
 /// The processes that hold any of `sockets`, which maps socket inodes to owner UIDs.
-pub(crate) fn holders(sockets: &BTreeMap<u64, u32>) -> BTreeSet<Holder> {
-    let processes = all_processes().into_iter().flatten().flatten();
-    processes
-        .filter_map(|process| holder(&process, sockets))
-        .collect()
-}
-
-fn holder(process: &Process, sockets: &BTreeMap<u64, u32>) -> Option<Holder> {
-    for descriptor in process.fd().ok()?.flatten() {
-        if let FDTarget::Socket(inode) = descriptor.target
-            && let Some(&user) = sockets.get(&inode)
+pub(crate) fn holders(sockets: &BTreeMap<u64, u32>) -> io::Result<BTreeSet<Holder>> {
+    let mut holders = BTreeSet::new();
+    for process in all_processes().map_err(to_io)? {
+        if let Some(process) = if_visible(process)?
+            && let Some(&user) = held_by(&process)?
+                .iter()
+                .find_map(|inode| sockets.get(inode))
+            && let Some(stat) = if_visible(process.stat())?
         {
-            let name = printable(&process.stat().ok()?.comm);
-            let pid = process.pid.unsigned_abs();
-            return Some(Holder { name, pid, user });
+            let (name, pid) = (printable(&stat.comm), process.pid.unsigned_abs());
+            holders.insert(Holder { name, pid, user });
         }
     }
-    None
+    Ok(holders)
+}
+
+/// The inodes of a process's sockets.
+fn held_by(process: &Process) -> io::Result<BTreeSet<u64>> {
+    let mut inodes = BTreeSet::new();
+    // A descriptor that has just been closed is an error.
+    for descriptor in if_visible(process.fd())?.into_iter().flatten().flatten() {
+        if let FDTarget::Socket(inode) = descriptor.target {
+            inodes.insert(inode);
+        }
+    }
+    Ok(inodes)
 }
 
 #[cfg(test)]
@@ -201,12 +244,15 @@ mod tests {
                 .iter()
                 .any(|holder| holder.pid == std::process::id())
         };
-        assert!(has_this_process(holders_of(Protocol::Tcp, addr).unwrap()));
+        assert!(has_this_process(
+            holders_of(Protocol::Tcp, addr).unwrap().unwrap()
+        ));
         assert_eq!(
             holders_of(
                 Protocol::Tcp,
                 SocketAddr::from(([127, 0, 0, 99], addr.port()))
-            ),
+            )
+            .unwrap(),
             None
         );
     }
@@ -225,14 +271,17 @@ mod tests {
                 TcpStream::connect((dialled, listener.local_addr().unwrap().port())).unwrap();
             let (own, peer) = (client.local_addr().unwrap(), client.peer_addr().unwrap());
             assert_eq!(
-                [peer_user(own, peer), peer_user_in_table(own, peer)],
+                [peer_user(own, peer), peer_user_in_table(own, peer)].map(Result::unwrap),
                 [None; 2]
             );
-            assert_eq!(peer_user(SocketAddr::new(own.ip(), 9), peer), None);
+            assert_eq!(peer_user(SocketAddr::new(own.ip(), 9), peer).unwrap(), None);
             let _accepted = listener.accept().unwrap();
             assert_eq!(ask_for_peer_user(own, peer).unwrap(), user, "{bound}");
             // Retry, because /proc/net/tcp can omit a socket while other sockets open and close.
-            assert_eq!((0..100).find_map(|_| peer_user_in_table(own, peer)), user);
+            assert_eq!(
+                (0..100).find_map(|_| peer_user_in_table(own, peer).unwrap()),
+                user
+            );
         }
     }
 }

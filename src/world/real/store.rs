@@ -19,7 +19,7 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::on_own_thread;
-use super::place::{Place, link_owners, not_regular, read};
+use super::place::{Place, Readers, link_owners, not_regular, read};
 use crate::support::mutex::Mutex;
 use crate::world::{Access, BoxFuture, Store};
 
@@ -33,16 +33,16 @@ pub struct Files;
 impl Store for Files {
     fn read<'a>(&'a self, path: &'a Path, max_bytes: usize) -> BoxFuture<'a, io::Result<Vec<u8>>> {
         let file = path.to_owned();
-        Box::pin(run_blocking(path, move || {
-            read(&open_regular(&file, 0)?, max_bytes)
-        }))
+        Box::pin(run_blocking(path, move || read_file(&file, max_bytes)))
     }
 
     fn write<'a>(&'a self, path: &'a Path, bytes: &'a [u8]) -> BoxFuture<'a, io::Result<()>> {
         let file = path.to_owned();
         let bytes = bytes.to_owned();
         Box::pin(run_blocking(path, move || {
-            Place::of(&file, Some(0o700))?.write(&bytes, None).map(drop)
+            Place::of(&file, Some(0o700))?
+                .write(&bytes, Readers::Owner)
+                .map(drop)
         }))
     }
 
@@ -123,6 +123,23 @@ fn permits(path: &Path) -> Arc<Semaphore> {
     )
 }
 
+/// Reads a regular file of at most `max_bytes`, and follows any link. Blocks.
+pub fn read_file(path: &Path, max_bytes: usize) -> io::Result<Vec<u8>> {
+    read(&open_regular(path, 0)?, max_bytes)
+}
+
+/// Unlike [`Path::exists`], does not take a failure for an absent file. Blocks.
+pub(crate) fn exists(path: impl AsRef<Path>) -> io::Result<bool> {
+    let path = path.as_ref();
+    path.try_exists().or_else(|error| match error.kind() {
+        io::ErrorKind::NotADirectory => Ok(false),
+        kind => Err(io::Error::new(
+            kind,
+            format!("cannot examine {}: {error}", path.display()),
+        )),
+    })
+}
+
 /// Opens a regular file for reading, with these further flags of `open(2)`. Blocks.
 pub(crate) fn open_regular(path: &Path, flags: i32) -> io::Result<File> {
     // Without O_NONBLOCK, opening a FIFO would wait for a writer.
@@ -170,6 +187,26 @@ mod tests {
             0o700
         );
         assert_eq!(names_in(path.parent().unwrap()), ["file"], "no litter");
+    }
+
+    #[tokio::test]
+    async fn a_write_removes_what_killed_writers_have_left_and_nothing_else() {
+        let directory = tempfile::tempdir().unwrap();
+        let [abandoned, in_use, foreign] = [
+            ".file.0123456789abcdef.tmp",
+            ".file.fedcba9876543210.tmp",
+            ".file.mine.tmp",
+        ];
+        let create = |name| File::create(directory.path().join(name)).unwrap();
+        let [_, writer, _] = [abandoned, in_use, foreign].map(create);
+        writer.lock().unwrap();
+        Files
+            .write(&directory.path().join("file"), b"new")
+            .await
+            .unwrap();
+        let mut names = names_in(directory.path());
+        names.sort();
+        assert_eq!(names, [in_use, foreign, "file"]);
     }
 
     #[tokio::test]

@@ -7,6 +7,7 @@ control_planes="cp-1 cp-2"
 nodes="$control_planes worker-1"
 state=/var/lib/prismesh-root
 source "$here/tests/installers/cluster.sh"
+source "$here/tests/installers/history.sh"
 source "$here/tests/installers/layouts.sh"
 source "$here/tests/installers/life.sh"
 source "$here/tests/installers/trust.sh"
@@ -73,6 +74,7 @@ outlasts_cp_1() {
 
 # Parts whose apiservers have the same flags are neighbours, which saves restarts.
 (($#)) || set -- lone-worker no-udp outage flags membership hosts-entry https-proxy roles own-address shared-address certificates-dir credentials false-kubelets rbac secret \
+    loopback-name silent-name-server dead-webhooks careful-disable late-load-balancer other-names vagrant \
     openshift kubespray k3s rke2 k0s k0s-external-address hosted short-list kops microk8s
 start_cluster
 for part in "$@"; do

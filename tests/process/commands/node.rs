@@ -103,6 +103,19 @@ fn the_pod_of_a_tenant_is_no_input() -> Result<()> {
 }
 
 #[test]
+fn kube_proxy_is_found_although_kubelet_keeps_its_logs_elsewhere() -> Result<()> {
+    in_namespace(async {
+        let (env, _apiservers, agent) = start().await?;
+        let original = fs::read_to_string(kubeconfig(&env, agent.proxy, "kubernetes")?)?;
+        add_pod("kube-system", "genuine", &original)?;
+        fs::rename("/var/log/pods", "/var/log/other")?;
+        write("/var/lib/kubelet/config.yaml", "podLogsDir: /var/log/other")?;
+        let genuine = agent.proxy.to_string();
+        expect_check(&checks(&env.agent())?, "kube-proxy", "success", &genuine)
+    })
+}
+
+#[test]
 fn the_file_of_kubelet_is_the_one_that_its_process_names() -> Result<()> {
     in_namespace(async {
         let (env, _apiservers, agent) = start().await?;

@@ -165,6 +165,20 @@ fn the_second_name_server_is_asked_only_if_the_first_is_silent() -> Result<()> {
 }
 
 #[test]
+fn a_silent_name_server_delays_a_long_search_only_once() -> Result<()> {
+    with_dns(async |setup| {
+        let search = "search a.test b.test c.test d.test e.test\noptions timeout:1 ndots:5\n";
+        setup.etc.write("resolv.conf", two_servers(search))?;
+        let _first = serve(FIRST, |_| Reply::Silence).await?;
+        let _second = serve(SECOND, healthy(setup.reply(60))).await?;
+        setup
+            .check_resolves("five domains", NAME, ONE_TIMEOUT)
+            .await?;
+        Ok(())
+    })
+}
+
+#[test]
 fn unanswered_aaaa_queries_do_not_hide_ipv4() -> Result<()> {
     with_dns(async |setup| {
         let ipv4 = healthy(setup.reply(60));

@@ -8,8 +8,8 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, Result};
 use clap::{Args, Subcommand};
-use lab::print;
 use lab::span::Span;
+use prismesh::internal::text::printable;
 
 use crate::sim::plan::{Plan, random, shrink};
 use crate::sim::report::page;
@@ -79,7 +79,7 @@ impl SimulatorCommand {
             Ok(true) => ExitCode::SUCCESS,
             Ok(false) => ExitCode::FAILURE,
             Err(error) => {
-                eprintln!("simulations: {error:#}");
+                eprintln!("simulations: {}", printable(&format!("{error:#}")));
                 ExitCode::from(2)
             }
         }
@@ -109,6 +109,11 @@ impl SimulatorCommand {
     }
 }
 
+/// Prints one line. No name in a scenario can end that line, or control the terminal.
+fn print(line: &str) {
+    lab::print(&printable(line));
+}
+
 async fn run(source: &Source, runner: &Runner, html: Option<&Path>) -> Result<bool> {
     let (name, plan) = source.read()?;
     let seeds = match (runner.seeds.start, runner.seeds.end - 1) {
@@ -122,7 +127,7 @@ async fn run(source: &Source, runner: &Runner, html: Option<&Path>) -> Result<bo
         print(&format!("  {}: {}", step.time_in_words(), step.fault));
     }
     let report = runner.compare(&name, &plan).await?;
-    print(format!("\n{report}").trim_end());
+    format!("\n{report}").trim_end().lines().for_each(print);
     if let Some(file) = html {
         std::fs::write(file, page::render(&title, &plan, &report))
             .with_context(|| format!("cannot write {}", file.display()))?;
@@ -154,10 +159,8 @@ async fn shrink(source: &Source, runner: &Runner, promise: Option<usize>) -> Res
             }
         }
         let yaml = serde_saphyr::to_string(&plan)?;
-        print(&format!(
-            "# Breaks promise {promise}. {example}\n{}",
-            yaml.trim_end()
-        ));
+        print(&format!("# Breaks promise {promise}. {example}"));
+        yaml.trim_end().lines().for_each(print);
         return Ok(true);
     }
 }

@@ -4,10 +4,9 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
 use futures_util::{StreamExt as _, stream};
-use lab::print;
 
-use super::Source;
 use super::jobs::{RunOptions, Runner};
+use super::{Source, print};
 
 /// Plans that are under way at once. Their runs share the cores.
 const PLANS_AT_ONCE: usize = 16;

@@ -6,6 +6,9 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use lab::span::{self, Span};
+use prismesh::internal::config::MAX_FILE_BYTES;
+use prismesh::internal::text::decode;
+use prismesh::internal::world::real::read_file;
 use serde::{Deserialize, Serialize};
 
 use crate::sim::model::state::{EtcdTopology, MachineId, Mode, Ms, Traffic};
@@ -379,7 +382,7 @@ impl Cluster {
 
 impl Plan {
     pub(crate) fn read(path: &Path) -> Result<Plan> {
-        let read = || Plan::parse(&std::fs::read_to_string(path)?);
+        let read = || Plan::parse(&decode(&read_file(path, MAX_FILE_BYTES)?)?);
         read().with_context(|| path.display().to_string())
     }
 

@@ -383,3 +383,16 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_keyring_may_have_a_byte_order_mark() {
+    let keyring = Keyring::random();
+    let text = keyring.to_text();
+    for text in [&text, text.lines().last().unwrap()] {
+        let marked = format!("\u{feff}{text}");
+        let utf_16: Vec<u8> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for file in [marked.as_bytes(), &utf_16] {
+            assert_eq!(Keyring::parse(file).as_ref(), Ok(&keyring));
+        }
+    }
+}

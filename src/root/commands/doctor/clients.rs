@@ -2,79 +2,93 @@
 
 use std::path::Path;
 
+use anyhow::{Context as _, Result};
+
 use super::outcome::Outcome;
 use crate::admin::Status;
 use crate::probe::Trust;
 use crate::root::node::client_file::ClientFile;
 use crate::root::node::clients::{Process, kube_proxy_file, kubelet_file};
+use crate::root::node::resolve::resolve;
 use crate::root::redirect::bypassing_programs;
 use crate::support::text::list;
-use crate::world::real::RealNet;
+use crate::world::real::{RealNet, is_own_address};
 
 pub(super) async fn kubelet(status: &Status, trust: Option<&Trust>) -> Outcome {
-    can_use_agent(&kubelet_file(), Process::kubelet(), status, trust).await
+    let check = async { can_use_agent(&kubelet_file()?, Process::kubelet()?, status, trust).await };
+    check
+        .await
+        .unwrap_or_else(|error| Outcome::Skipped(format!("{error:#}")))
 }
 
 pub(super) async fn kube_proxy(status: &Status, trust: Option<&Trust>) -> Outcome {
-    match kube_proxy_file() {
-        Some(path) => can_use_agent(&path, Process::kube_proxy(), status, trust).await,
-        None => Outcome::Skipped("found no pod of kube-proxy".into()),
-    }
+    let check = async {
+        let path = kube_proxy_file()?.context("found no pod of kube-proxy")?;
+        can_use_agent(&path, Process::kube_proxy()?, status, trust).await
+    };
+    check
+        .await
+        .unwrap_or_else(|error| Outcome::Skipped(format!("{error:#}")))
 }
 
+/// # Errors
+/// The check cannot be made.
 async fn can_use_agent(
     kubeconfig: &Path,
     process: Option<Process>,
     status: &Status,
     trust: Option<&Trust>,
-) -> Outcome {
-    let file = match ClientFile::read(kubeconfig) {
-        Ok(file) => file,
-        Err(error) => return Outcome::Skipped(format!("{error:#}")),
-    };
-    let Some(server) = file.address() else {
-        return Outcome::Skipped("its server is not https://HOST:PORT".into());
-    };
+) -> Result<Outcome> {
+    let file = ClientFile::read(kubeconfig)?;
+    let server = file
+        .address()
+        .context("its server is not https://HOST:PORT")?;
     let redirected: Vec<_> = status
         .redirects
         .iter()
         .map(|redirect| redirect.address)
         .collect();
-    let listener = match (
-        file.find_server(&status.listen).await,
-        file.find_server(&redirected).await,
-    ) {
-        (Err(error), _) | (_, Err(error)) => return Outcome::Skipped(format!("{error:#}")),
-        (Ok(None), Ok(None)) => {
-            return Outcome::Skipped(format!("it uses {server} without the agent"));
-        }
-        (Ok(listener), Ok(_)) => listener,
-    };
-    if file.field("proxy-url").is_some() {
-        return Outcome::Error("its proxy-url bypasses the agent".into());
+    let listener = file.find_server(&status.listen).await?;
+    if listener.is_none() && file.find_server(&redirected).await?.is_none() {
+        let text = format!("it uses {server} without the agent");
+        // kubeadm points the kubelet of a control-plane node at that node's apiserver.
+        let is_remote = match resolve(&server).await?.first() {
+            Some(address) => !is_own_address(*address)?,
+            None => false,
+        };
+        return Ok(if is_remote && !redirected.is_empty() {
+            Outcome::Warning(text)
+        } else {
+            Outcome::Skipped(text)
+        });
+    }
+    if file.cluster.proxy_url.get().is_some() {
+        return Ok(Outcome::Error("its proxy-url bypasses the agent".into()));
     }
     if let Some(process) = process
         && let Err(error) = process.check_no_proxy(&server)
     {
-        return Outcome::Error(error.to_string());
+        return Ok(Outcome::Error(error.to_string()));
     }
     let Some(listener) = listener else {
-        return Outcome::Success(format!("{server}, which has a redirect"));
+        return Ok(Outcome::Success(format!("{server}, which has a redirect")));
     };
 
     // Report only a rejected certificate. Other checks report a missing CA or an unreachable
     // apiserver.
     let host = server.host.to_string();
-    let name = file.field("tls-server-name").unwrap_or(&host);
+    let name = file.cluster.tls_server_name.get().unwrap_or(&host);
     if let Some(trust) = trust
         && let Ok(inspection) = trust.inspect(&RealNet, listener, Some(name)).await
         && let Some(reason) = inspection.rejection
     {
-        return Outcome::Error(format!(
+        return Ok(Outcome::Error(format!(
             "it would reject the apiserver's certificate: {reason}"
-        ));
+        )));
     }
-    Outcome::Success(format!("{server}, which is the agent's listener"))
+    Ok(Outcome::Success(format!(
+        "{server}, which is the agent's listener"
+    )))
 }
 
 /// Reports the programs whose connections to a redirected address bypass the agent.

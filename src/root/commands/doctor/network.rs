@@ -30,8 +30,10 @@ pub(super) fn ports(config: &Config) -> Outcome {
     );
     let (mut errors, mut hidden) = (Vec::new(), Vec::new());
     for (protocol, addr) in ports {
-        let Some(mut holders) = holders_of(protocol, addr) else {
-            continue;
+        let mut holders = match holders_of(protocol, addr) {
+            Ok(Some(holders)) => holders,
+            Ok(None) => continue,
+            Err(error) => return Outcome::Skipped(format!("cannot list the sockets: {error}")),
         };
         if holders.is_empty() {
             hidden.push(addr);

@@ -2,10 +2,12 @@
 
 use std::fs;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
+use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use super::command;
@@ -13,15 +15,17 @@ use super::install::Installation;
 use super::units::{self, AGENT, ROOT_SERVICE};
 use crate::admin::Status;
 use crate::config::{OPERATOR_FILE, Settings};
+use crate::probe::Trust;
 use crate::protection::verdict::CONFIRMATION_TIME;
 use crate::report::output::{Failure, Text, print, print_error};
 use crate::root::control_plane;
 use crate::root::node::client_file::ClientFile;
-use crate::root::node::clients::{Process, kube_proxy_file, kubelet_file};
+use crate::root::node::clients::{Process, has_systemd, kube_proxy_file, kubelet_file};
+use crate::root::node::resolve::resolve;
 use crate::root::node::state::{self, File, agent_config, agent_status};
 use crate::root::service::hosts;
 use crate::support::text::list;
-use crate::world::real::runtime;
+use crate::world::real::{RealNet, SystemClock, exists, runtime};
 
 const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -48,8 +52,8 @@ impl Disable {
             return Ok(self.prepare_removal().await?);
         }
         let _lock = command::begin().await?;
-        if !File::Enrolment.exists() {
-            if units::is_active(AGENT) {
+        if !File::Enrolment.exists()? {
+            if units::is_active(AGENT)? {
                 Text::from(format!(
                     "The agent runs with the settings in {OPERATOR_FILE}, without `enable`. To stop it, run \
                      `systemctl disable --now prismesh.socket prismesh` and then `systemctl stop prismesh-root`."
@@ -60,10 +64,10 @@ impl Disable {
         }
         if !self.force {
             check_load_balancer_works().await?;
-            check_is_not_pointed("kubelet", Some(kubelet_file()), Process::kubelet()).await?;
-            check_is_not_pointed("kube-proxy", kube_proxy_file(), Process::kube_proxy()).await?;
+            check_is_not_pointed("kubelet", Some(kubelet_file()?), Process::kubelet()?).await?;
+            check_kube_proxy().await?;
         }
-        let removal = Installation::plan_removal();
+        let removal = Installation::plan_removal()?;
         let mut changed =
             Vec::from([state::DIRECTORY, AGENT, ROOT_SERVICE, "the rules"].map(String::from));
         changed.extend(removal.paths());
@@ -94,15 +98,16 @@ impl Disable {
     /// systemd, and on a node that is not enabled. The package's scripts stop the units.
     async fn prepare_removal(&self) -> Result<()> {
         if !self.force {
-            check_load_balancer_works().await?;
-            check_is_not_pointed("kubelet", Some(kubelet_file()), Process::kubelet()).await?;
+            // No client depends on an agent that does not run.
+            if has_systemd()? && !units::is_stopped(AGENT)? {
+                check_load_balancer_works().await?;
+            }
+            check_is_not_pointed("kubelet", Some(kubelet_file()?), Process::kubelet()?).await?;
         }
         // If kube-proxy's kubeconfig names the agent as its server, only warn. The operator cannot
         // change that kubeconfig for a single node, and kube-proxy's existing Service rules keep
         // working without the API.
-        if let Err(error) =
-            check_is_not_pointed("kube-proxy", kube_proxy_file(), Process::kube_proxy()).await
-        {
+        if let Err(error) = check_kube_proxy().await {
             print_error(&format!("warning: {error:#}"));
         }
         self.restore_control_plane()?;
@@ -120,17 +125,54 @@ impl Disable {
     }
 }
 
-/// Fails unless the agent finds a redirected load balancer ready, because clients depend on it
-/// without the redirect. Waits for some seconds, so that one late ping does not fail the command.
+/// Fails unless a redirected load balancer works, because clients depend on it without the
+/// redirect. Waits for some seconds, so that one late ping does not fail the command.
 async fn check_load_balancer_works() -> Result<()> {
     let deadline = Instant::now() + CONFIRMATION_TIME;
-    while let Ok(status) = agent_status().await
-        && let Some(refusal) = refusal(&status)
-    {
+    loop {
+        let refusal = match agent_status().await {
+            // After a stall, an agent needs a moment to activate the redirect again.
+            Ok(status) if status.active_redirects().next().is_some() => refusal(&status),
+            _ => own_refusal()
+                .await
+                .context("cannot check the load balancer; give --force to go on")?,
+        };
+        let Some(refusal) = refusal else {
+            return Ok(());
+        };
         ensure!(Instant::now() < deadline, "{refusal}, or give --force");
         sleep(RECHECK_INTERVAL).await;
     }
-    Ok(())
+}
+
+/// Like [`refusal`], but asks the load balancer instead of the agent.
+async fn own_refusal() -> Result<Option<String>> {
+    if !File::Agent.exists()? {
+        return Ok(None);
+    }
+    let config = agent_config().await?;
+    let Some(server) = &config.redirect else {
+        return Ok(None);
+    };
+    let trust = Trust::new(Arc::new(SystemClock), &config)?;
+    let mut problem = "its name does not resolve".to_owned();
+    let addresses = resolve(server).await?;
+    for answer in join_all(
+        addresses
+            .iter()
+            .map(|address| trust.inspect(&RealNet, *address, None)),
+    )
+    .await
+    {
+        problem = match answer.map(|inspection| inspection.rejection) {
+            Ok(None) => return Ok(None),
+            Ok(Some(rejection)) => rejection,
+            Err(error) => format!("{error:#}"),
+        };
+    }
+    Ok(Some(format!(
+        "the load balancer {server} does not work ({problem}), so this node could lose the API. Repair it first"
+    )))
 }
 
 /// Says why no redirected address is known to serve, and what to do; [`None`] if one of them
@@ -165,6 +207,10 @@ fn refusal(status: &Status) -> Option<String> {
     ))
 }
 
+async fn check_kube_proxy() -> Result<()> {
+    check_is_not_pointed("kube-proxy", kube_proxy_file()?, Process::kube_proxy()?).await
+}
+
 /// Fails if `client` would lose the API without the agent: its kubeconfig names the agent's
 /// listener, or its process is still connected to that listener. Also fails if the kubeconfig
 /// cannot be read.
@@ -173,14 +219,16 @@ async fn check_is_not_pointed(
     path: Option<PathBuf>,
     process: Option<Process>,
 ) -> Result<()> {
-    let Some(path) = path.filter(|path| path.exists()) else {
-        return Ok(());
+    let path = match path {
+        Some(path) if exists(&path)? => path,
+        _ => return Ok(()),
     };
     let file =
         ClientFile::read(&path).with_context(|| format!("{client} may be pointed at the agent"))?;
     let listeners = if let Ok(status) = agent_status().await {
         status.listen
-    } else if let Ok(config) = agent_config().await {
+    } else if File::Agent.exists()? {
+        let config = agent_config().await?;
         config.listen.iter().map(|listener| listener.addr).collect()
     } else {
         Settings::default_addresses("listen")
@@ -193,7 +241,7 @@ async fn check_is_not_pointed(
     // The kubeconfig no longer points at the agent, but the running client keeps using its old
     // server until it restarts.
     ensure!(
-        !process.is_some_and(|process| process.is_connected_to(&listeners)),
+        !process.map_or(Ok(false), |process| process.is_connected_to(&listeners))?,
         "{client} still uses the agent, and would lose the API; first restart it, so that it reads \
          its new kubeconfig"
     );

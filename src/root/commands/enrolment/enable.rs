@@ -2,7 +2,6 @@
 //! waits for the result.
 
 use std::fs;
-use std::path::Path;
 
 use anyhow::{Result, anyhow, ensure};
 
@@ -17,7 +16,7 @@ use crate::root::commands::interruption::unless_interrupted;
 use crate::root::control_plane;
 use crate::root::node::state::{self, File, Writer, agent_status};
 use crate::root::node::user::Account;
-use crate::world::real::runtime;
+use crate::world::real::{exists, runtime};
 
 impl Options {
     pub(crate) fn execute(self) -> Result<(), Failure> {
@@ -53,7 +52,7 @@ impl Options {
         }
         let needs_restart = !changed.is_empty();
         for unit in [ROOT_SERVICE, AGENT] {
-            if !units::is_active(unit) || !units::is_enabled() {
+            if !units::is_active(unit)? || !units::is_enabled()? {
                 changed.push(unit.to_owned());
             }
         }
@@ -133,9 +132,9 @@ impl Before {
         Ok(Before {
             files,
             has_pointed_clients: !control_plane::changes(None)?.is_empty(),
-            has_directory: Path::new(state::DIRECTORY).exists(),
-            is_enabled: units::is_enabled(),
-            is_active: units::is_active(AGENT),
+            has_directory: exists(state::DIRECTORY)?,
+            is_enabled: units::is_enabled()?,
+            is_active: units::is_active(AGENT)?,
         })
     }
 
@@ -154,7 +153,7 @@ impl Before {
         }
         if self.has_directory {
             write(&self.files, Account::of_agent()?).await?;
-        } else if Path::new(state::DIRECTORY).exists() {
+        } else if exists(state::DIRECTORY)? {
             fs::remove_dir_all(state::DIRECTORY)?;
         }
         installation.undo()?;

@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result};
 use rustix::fs::{Access, access};
 
 use super::units::{AGENT, ROOT_SERVICE, SOCKET, run, systemctl};
-use crate::root::node::state::replace;
+use crate::world::real::{Place, Readers, exists, read_file};
 
 const UNITS: [(&str, &str); 3] = [
     (
@@ -36,6 +36,8 @@ const FOR_PODS_FILE: &str = "/etc/systemd/system/prismesh-root.service.d/pods.co
 const SYSUSERS_RANGE: &str = "r - 60747-60799";
 /// The binary's path in the packaged unit files. `enable` replaces it with the actual path.
 const PACKAGED_PROGRAM: &str = "/usr/bin/prismesh";
+/// Room for a build with debug information.
+const MAX_PROGRAM_BYTES: usize = 1 << 30;
 /// Marks the files that `enable` may overwrite or remove. A file without it belongs to the
 /// operator.
 const HEADER: &str = "# Written by `prismesh enable`. If you change this file, delete this line.\n";
@@ -54,32 +56,29 @@ struct Change {
 impl Installation {
     pub(super) fn plan(has_pods: bool) -> Result<Installation> {
         let mut installation = Installation::plan_units()?;
-        installation.plan_privileges_for_pods(has_pods);
+        installation.plan_privileges_for_pods(has_pods)?;
         Ok(installation)
     }
 
     /// Plans to remove the unit files. The binary stays, because the operator may have installed
     /// it. The agent's user stays, because it owns the agent's state directory.
-    pub(super) fn plan_removal() -> Installation {
-        let mut installation = Installation::plan_removal_of_units();
-        installation.plan_privileges_for_pods(false);
-        installation
+    pub(super) fn plan_removal() -> Result<Installation> {
+        let mut installation = Installation::plan_removal_of_units()?;
+        installation.plan_privileges_for_pods(false)?;
+        Ok(installation)
     }
 
-    fn plan_privileges_for_pods(&mut self, is_wanted: bool) {
-        let path = Path::new(FOR_PODS_FILE);
-        if !path.exists() || is_ours(path) {
-            let text = is_wanted.then(|| [HEADER, FOR_PODS].concat().into());
-            self.add(path.into(), 0o644, text);
-        }
+    fn plan_privileges_for_pods(&mut self, is_wanted: bool) -> Result<()> {
+        let text = is_wanted.then(|| FOR_PODS.to_owned());
+        self.add_text(FOR_PODS_FILE.into(), text)
     }
 
     fn plan_units() -> Result<Installation> {
         // If the package is installed, remove the units that an earlier `enable` wrote to /etc,
         // because they would override the package's units.
         for directory in ["/usr/lib/systemd/system", "/lib/systemd/system"] {
-            if Path::new(directory).join(ROOT_SERVICE).exists() {
-                return Ok(Installation::plan_removal_of_units());
+            if exists(Path::new(directory).join(ROOT_SERVICE))? {
+                return Installation::plan_removal_of_units();
             }
         }
         // Flatcar has a read-only /usr, and /opt/bin in its PATH.
@@ -89,35 +88,40 @@ impl Installation {
         };
         let mut installation = Installation(Vec::new());
         let own = fs::read("/proc/self/exe").context("cannot read this program")?;
-        installation.add(program.into(), 0o755, Some(own));
+        installation.add(program.into(), 0o755, Some(own))?;
         for (path, text) in text_files() {
-            // Keep a unit that the operator has masked or replaced.
-            if path.exists() && !is_ours(&path) {
-                continue;
-            }
-            let text = HEADER.to_owned() + &text.replace(PACKAGED_PROGRAM, program);
-            installation.add(path, 0o644, Some(text.into()));
+            installation.add_text(path, Some(text.replace(PACKAGED_PROGRAM, program)))?;
         }
         Ok(installation)
     }
 
-    fn plan_removal_of_units() -> Installation {
+    fn plan_removal_of_units() -> Result<Installation> {
         let mut installation = Installation(Vec::new());
         for (path, _) in text_files() {
-            if is_ours(&path) {
-                installation.add(path, 0o644, None);
-            }
+            installation.add_text(path, None)?;
         }
-        installation
+        Ok(installation)
     }
 
-    fn add(&mut self, path: PathBuf, mode: u32, new: Option<Vec<u8>>) {
-        let old = fs::read(&path).ok();
+    /// Keeps a file that the operator has masked or replaced.
+    fn add_text(&mut self, path: PathBuf, text: Option<String>) -> Result<()> {
+        let is_masked = exists(&path)? && !fs::metadata(&path)?.is_file();
+        if is_masked || read(&path)?.is_some_and(|old| !old.starts_with(HEADER.as_bytes())) {
+            return Ok(());
+        }
+        self.add(
+            path,
+            0o644,
+            text.map(|text| [HEADER, &text].concat().into()),
+        )
+    }
+
+    fn add(&mut self, path: PathBuf, mode: u32, new: Option<Vec<u8>>) -> Result<()> {
+        let old = read(&path)?;
         // Compare the mode too: a binary that was downloaded to this path may be executable only by
         // root.
-        let has_other_mode =
-            fs::metadata(&path).is_ok_and(|found| found.permissions().mode() & 0o777 != mode);
-        if old != new || has_other_mode {
+        if old != new || old.is_some() && fs::metadata(&path)?.permissions().mode() & 0o777 != mode
+        {
             self.0.push(Change {
                 path,
                 mode,
@@ -125,6 +129,7 @@ impl Installation {
                 new,
             });
         }
+        Ok(())
     }
 
     pub(super) fn paths(&self) -> Vec<String> {
@@ -138,7 +143,8 @@ impl Installation {
         for change in &self.0 {
             change.write(change.new.as_deref())?;
         }
-        if let Ok(file) = fs::read_to_string(SYSUSERS_FILE) {
+        if let Some(file) = read(SYSUSERS_FILE.as_ref())? {
+            let file = String::from_utf8_lossy(&file);
             let mut arguments = vec!["--inline", SYSUSERS_RANGE];
             let lines = file.lines().map(str::trim);
             arguments.extend(lines.filter(|line| !line.is_empty() && !line.starts_with('#')));
@@ -178,13 +184,24 @@ impl Change {
                 fs::set_permissions(directory, Permissions::from_mode(0o755))?;
             }
         }
-        replace(path, content, self.mode, 0)
+        let readers = Readers::Given {
+            mode: self.mode,
+            group: 0,
+        };
+        Place::of(path, None)
+            .and_then(|place| place.write(content, readers).map(drop))
             .with_context(|| format!("cannot write {}", path.display()))
     }
 }
 
-fn is_ours(path: &Path) -> bool {
-    fs::read(path).is_ok_and(|text| text.starts_with(HEADER.as_bytes()))
+/// [`None`] only if the file does not exist, because a rollback would then remove it.
+fn read(path: &Path) -> Result<Option<Vec<u8>>> {
+    match read_file(path, MAX_PROGRAM_BYTES) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        read => read
+            .map(Some)
+            .with_context(|| format!("cannot read {}", path.display())),
+    }
 }
 
 fn text_files() -> impl Iterator<Item = (PathBuf, &'static str)> {

@@ -13,8 +13,11 @@ use crate::report::output::print_error;
 use crate::root::cluster::{Cluster, ClusterEndpoint, ClusterInputs};
 use crate::root::keys::secret::Shared;
 use crate::root::keys::store;
-use crate::root::kubernetes::objects::{NAMESPACE, Objects};
-use crate::root::kubernetes::{Client, Kubeconfig, NO_HTTP2, cluster_info, is_refused};
+use crate::root::kubernetes::objects::Objects;
+use crate::root::kubernetes::{
+    APISERVER_NAME, Cause, Client, Kubeconfig, TransportError, cluster_info, is_anonymous,
+    is_of_api, is_refused,
+};
 use crate::root::node::clients::{Process, is_same_file, kubelet_file};
 use crate::root::node::installers::kubelet_kubeconfig;
 use crate::root::node::state::{self, ApiAccess, Enrolment, File};
@@ -22,6 +25,7 @@ use crate::root::node::user::Account;
 use crate::root::redirect::check_no_other_agent;
 use crate::root::service::desired::{Node, desired};
 use crate::root::service::{probe_token, reconcile};
+use crate::world::real::exists;
 
 pub(super) type FileContents = Vec<(File, Option<Vec<u8>>)>;
 
@@ -55,7 +59,7 @@ impl Plan {
         // account does not exist yet, only root is accepted.
         check_no_other_agent(
             &operator,
-            &[0, Account::of_agent().unwrap_or_default().user],
+            &[0, Account::if_created()?.unwrap_or_default().user],
         )?;
         let (node, path) = enrolment(options)?;
         if node.choices.service_account_key.is_some() {
@@ -112,7 +116,8 @@ impl Plan {
             })
             .await?;
         let listed: Vec<_> = cluster.listed.iter().copied().collect();
-        let needs_token = probe_token::is_needed(&kubeconfig.ca, &listed).await;
+        let name = cluster.verified_name().unwrap_or(APISERVER_NAME.to_owned());
+        let needs_token = probe_token::is_needed(&kubeconfig.ca, &name, &listed).await;
         let plan = Plan {
             needs_token: needs_token.unwrap_or(false),
             node,
@@ -148,7 +153,7 @@ impl Plan {
                 "--control-plane needs a working redirect, and this node would have none; give --no-control-plane"
             );
         }
-        if let (Some(kubelet), Some(server)) = (Process::kubelet(), cluster.endpoint.server())
+        if let (Some(kubelet), Some(server)) = (Process::kubelet()?, cluster.endpoint.server())
             && server == self.kubeconfig.server
         {
             kubelet
@@ -160,22 +165,43 @@ impl Plan {
 
     /// Creates or repairs prismesh's Secrets and RBAC roles, if the credentials allow that. Returns
     /// what changed.
+    ///
+    /// A write that the API refuses is no error, because admission webhooks often fail in an outage.
+    /// Clients are protected all the same, and the verdict says what is missing.
     pub(super) async fn publish(&mut self, options: &Options) -> Result<Vec<String>> {
         let mut changed = Vec::new();
-        if !self.client.may_create_roles(NAMESPACE).await? {
-            ensure!(
-                options.admin_kubeconfig.is_none(),
-                "the user of --admin-kubeconfig may not create Roles"
-            );
-            return Ok(changed);
+        let is_given = options.admin_kubeconfig.is_some();
+        match self.write_objects(options, &mut changed).await {
+            Err(error) if is_given && is_refused(&error, StatusCode::FORBIDDEN) => {
+                return Err(error
+                    .context("the user of --admin-kubeconfig may not create Roles and Secrets"));
+            }
+            Err(error) if is_of_api(&error) => print_error(&format!(
+                "warning: {error:#}. Run `prismesh enable` again when the API accepts that"
+            )),
+            written => written?,
         }
+        Ok(changed)
+    }
+
+    async fn write_objects(&mut self, options: &Options, changed: &mut Vec<String>) -> Result<()> {
         let publisher = Publisher {
             client: &self.client,
             node: &self.node,
             cluster: self.operator.cluster.as_deref(),
             is_dry_run: options.dry_run,
         };
+        match publisher.check_may_read_roles().await {
+            Err(error)
+                if options.admin_kubeconfig.is_none()
+                    && is_refused(&error, StatusCode::FORBIDDEN) =>
+            {
+                return Ok(());
+            }
+            checked => checked?,
+        }
         let (secret, has_changed) = publisher.secret().await?;
+        self.objects.secret = Some(secret);
         if has_changed {
             changed.push("the Secret".to_owned());
         }
@@ -183,7 +209,7 @@ impl Plan {
             changed.push("the RBAC roles".to_owned());
         }
         // The token never expires, and every kubelet can read it, so create it only if it is needed.
-        // A policy may forbid it. Clients work all the same, and the verdict says what is lost.
+        // A policy may forbid it.
         if self.needs_token && self.operator.probe_token_file.is_none() {
             match publisher.probe_token().await {
                 Ok(true) => changed.push("the probe token".to_owned()),
@@ -193,8 +219,7 @@ impl Plan {
                 )),
             }
         }
-        self.objects.secret = Some(secret);
-        Ok(changed)
+        Ok(())
     }
 
     /// The server to write into the kubeconfigs of kubelet, the scheduler and the controller
@@ -252,7 +277,7 @@ impl Plan {
         let mut member = reconcile::membership(&self.node, self.cluster.clone())?;
         member.secret = self.secret();
         member.ca.clone_from(&self.kubeconfig.ca);
-        let agent = Account::of_agent().unwrap_or_default();
+        let agent = Account::if_created()?.unwrap_or_default();
         let desired = desired(reconcile::observe(Node::Member(member.into())).await);
         desired.problem.map_or(Ok(()), reconcile::ignore_finding)?;
         let mut files = [self.inputs()?, desired.files].concat();
@@ -268,22 +293,22 @@ impl Plan {
 /// node's kubeconfig.
 fn enrolment(options: &Options) -> Result<(Enrolment, PathBuf)> {
     let previous: Option<Enrolment> = File::Enrolment.read_unless_damaged()?;
-    let found = kubelet_kubeconfig();
+    let found = kubelet_kubeconfig()?;
     let kubeconfig = match (
         &options.kubeconfig,
         previous.as_ref().map(|node| &node.access),
     ) {
         (Some(given), _) => given.clone(),
         (None, Some(ApiAccess::Machine { kubeconfig }))
-            if kubeconfig.exists() || !found.exists() =>
+            if exists(kubeconfig)? || !exists(found)? =>
         {
             kubeconfig.clone()
         }
         (None, _) => {
             // The message leaves the other path out, because a local user may have chosen it.
-            let named = kubelet_file();
+            let named = kubelet_file()?;
             ensure!(
-                named == found || is_same_file(&named, found),
+                named == found || is_same_file(&named, found)?,
                 "a running kubelet seems to use another kubeconfig than {}. Look the path up in kubelet's unit or \
                  in your installer's settings, and give it with --kubeconfig",
                 found.display()
@@ -302,21 +327,20 @@ fn enrolment(options: &Options) -> Result<(Enrolment, PathBuf)> {
 
 /// Explains the usual reasons why the API cannot be read.
 fn add_advice(error: anyhow::Error, node: &Enrolment) -> anyhow::Error {
-    let text = format!("{error:#}");
-    let advice = if text.contains("system:anonymous") {
+    let cause = error
+        .downcast_ref::<TransportError>()
+        .map(|error| error.cause);
+    let advice = if is_anonymous(&error) {
         "The apiserver has seen no credentials. Check whether the load balancer terminates TLS"
     } else if is_refused(&error, StatusCode::FORBIDDEN) && !node.has_credentials() {
         "A token gets this right from one `prismesh enable` with an administrator's kubeconfig. Until then, join this \
          node first"
-    } else if text.contains(NO_HTTP2) {
+    } else if cause == Some(Cause::NoHttp2) {
         "prismesh needs it: check whether the apiservers have --disable-http2-serving, or the load balancer terminates TLS"
-    } else if text.contains("cannot connect")
-        && !text.contains("certificate")
-        && !text.contains("alert")
-    {
+    } else if cause == Some(Cause::Unreachable) {
         "If the load balancer is down, give --apiserver IP:PORT"
     } else {
         return error;
     };
-    anyhow::anyhow!("{text}. {advice}")
+    anyhow::anyhow!("{error:#}. {advice}")
 }

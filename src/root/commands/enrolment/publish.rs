@@ -1,5 +1,7 @@
 //! Creates prismesh's Secrets, ServiceAccount and RBAC roles in the cluster. `enable` does this if
 //! it has an administrator's kubeconfig. With their own credentials, nodes only read these objects.
+//!
+//! Only what is missing is written, because each write depends on the cluster's admission webhooks.
 
 use std::fmt::Debug;
 
@@ -17,7 +19,7 @@ use crate::gossip::crypto::Keyring;
 use crate::root::keys::secret::Shared;
 use crate::root::keys::store::{self, SecretStore};
 use crate::root::kubernetes::objects::{NAME, NAMESPACE};
-use crate::root::kubernetes::{Client, Stored, is_refused};
+use crate::root::kubernetes::{Client, Stored, explain, is_refused};
 use crate::root::node::state::Enrolment;
 
 /// Maximum attempts to write the keyring Secret, which other nodes may be writing concurrently.
@@ -50,6 +52,14 @@ pub(super) struct Publisher<'a> {
 }
 
 impl Publisher<'_> {
+    /// Fails with a 403 for a node's own credentials. An access review would count as a write.
+    pub(super) async fn check_may_read_roles(&self) -> Result<()> {
+        let role = self.client.api::<Role>(NAMESPACE).get_opt(NAME).await;
+        role.map(drop)
+            .map_err(explain)
+            .context("cannot read the Role prismesh")
+    }
+
     /// Creates or repairs the Secret that holds the gossip keyring. Returns the Secret, and whether
     /// it has changed.
     ///
@@ -148,7 +158,14 @@ impl Publisher<'_> {
             ..PostParams::default()
         };
         let api = self.client.api(&object.namespace().unwrap_or_default());
-        match Stored::of(api.create(&parameters, &object).await) {
+        let write = async {
+            match api.get_opt(&object.name_any()).await.map_err(explain) {
+                Ok(Some(_)) => Ok(Stored::Conflict),
+                Err(error) if !is_refused(&error, StatusCode::FORBIDDEN) => Err(error),
+                _ => Stored::of(api.create(&parameters, &object).await),
+            }
+        };
+        match write.await {
             // Expect a 404 for a RoleBinding in a dry run, because its Role was not really created.
             Err(error) if self.is_dry_run && is_refused(&error, StatusCode::NOT_FOUND) => {
                 Ok(Stored::Written)

@@ -12,7 +12,8 @@ use self::rotate::Rotate;
 use crate::config::MAX_FILE_BYTES;
 use crate::gossip::crypto::{KeyId, Keyring};
 use crate::report::output::{Failure, Text, print, print_json};
-use crate::world::real::Place;
+use crate::support::text::shell_word;
+use crate::world::real::{Place, Readers};
 
 mod readiness;
 mod rotate;
@@ -79,15 +80,18 @@ fn generate(path: &Path) -> Result<(), Failure> {
     let (name, text) = (path.display(), Keyring::generate());
     // The directory gets the usual permissions, because the agent may run as another user. Only the
     // keyring itself is secret.
-    match Place::of(path, Some(0o777)).and_then(|place| place.create(text.as_bytes(), None)) {
+    match Place::of(path, Some(0o777))
+        .and_then(|place| place.create(text.as_bytes(), Readers::Owner))
+    {
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {
             Err(anyhow!("{name} exists and was not changed"))
         }
         created => created.with_context(|| format!("cannot write {name}")),
     }?;
+    let word = shell_word(path);
     Text::from(format!(
         "{name} holds a new signing keyring, for the control-plane nodes. Make the verify-only keyring for the \
-         workers with `(umask 077; prismesh key verify-only {name} > verify-only-keyring)`. Keep both secret.\n\n\
+         workers with `(umask 077; prismesh key verify-only {word} > verify-only-keyring)`. Keep both secret.\n\n\
          Install each with `install -m 0640 -g prismesh FILE /etc/prismesh/keyring`."
     ))
     .print()

@@ -139,13 +139,9 @@ impl Table {
         Ok(elements.iter().filter_map(|key| netlink::ip(key)).collect())
     }
 
-    pub(crate) fn contains(&self, set: &str, socket: SocketAddr) -> bool {
-        self.ask(
-            NFT_MSG_GETSETELEM,
-            0,
-            &element_list(self.name, set, &[socket]),
-        )
-        .is_ok_and(|answers| !answers.is_empty())
+    pub(crate) fn contains(&self, set: &str, socket: SocketAddr) -> io::Result<bool> {
+        let element = element_list(self.name, set, &[socket]);
+        Ok(!self.ask(NFT_MSG_GETSETELEM, 0, &element)?.is_empty())
     }
 
     /// Replaces the elements of a set in the kernel.

@@ -5,10 +5,12 @@
 //! exists only in our entry.
 
 use std::net::IpAddr;
-use std::path::Path;
+
+use anyhow::Result;
 
 use super::entry::MARK;
-use crate::names::ask_name_servers;
+use crate::names::{LookupError, ask_name_servers};
+use crate::world::real::exists;
 
 /// The files in which local DNS forwarders list their upstream servers.
 const UPSTREAM_FILES: [&str; 3] = [
@@ -19,29 +21,37 @@ const UPSTREAM_FILES: [&str; 3] = [
 
 /// Whether `addresses`, an answer from the name servers in `resolv_conf`, came from prismesh's own
 /// entry in `/etc/hosts` and not from real DNS.
-pub(super) async fn echoes(resolv_conf: &'static str, addresses: &[IpAddr]) -> bool {
+pub(super) async fn echoes(resolv_conf: &'static str, addresses: &[IpAddr]) -> Result<bool> {
     let leads_there = async |name: String| {
-        let answer = ask_name_servers(resolv_conf, &name).await;
-        answer.is_ok_and(|answer| answer.addrs.iter().any(|ip| addresses.contains(ip)))
+        let answer = addresses_of(resolv_conf, &name).await?;
+        anyhow::Ok(answer.iter().any(|ip| addresses.contains(ip)))
     };
     // The second lookup, of a name that does not exist, rules out wildcard DNS servers, which
     // resolve every name.
-    !addresses.is_empty()
-        && leads_there(format!("{MARK}.")).await
-        && !leads_there(format!("no-{MARK}.")).await
+    Ok(!addresses.is_empty()
+        && leads_there(format!("{MARK}.")).await?
+        && !leads_there(format!("no-{MARK}.")).await?)
 }
 
 /// Whether the upstream servers of a local DNS forwarder resolve `name`. False if they are unknown.
-pub(super) async fn resolves_upstream(name: &str) -> bool {
+pub(super) async fn resolves_upstream(name: &str) -> Result<bool> {
     for path in UPSTREAM_FILES {
+        if !exists(path)? {
+            continue;
+        }
         // Ignore an answer that only repeats prismesh's entry in `/etc/hosts`: the upstream server
         // may itself be a local forwarder that reads that file.
-        if Path::new(path).exists()
-            && let Ok(answer) = ask_name_servers(path, name).await
-            && !echoes(path, &answer.addrs).await
-        {
-            return true;
+        let answer = addresses_of(path, name).await?;
+        if !answer.is_empty() && !echoes(path, &answer).await? {
+            return Ok(true);
         }
     }
-    false
+    Ok(false)
+}
+
+async fn addresses_of(resolv_conf: &'static str, name: &str) -> Result<Vec<IpAddr>> {
+    match ask_name_servers(resolv_conf, name).await {
+        Err(LookupError::NoAddress(_)) => Ok(Vec::new()),
+        answer => Ok(answer?.addrs),
+    }
 }

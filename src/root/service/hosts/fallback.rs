@@ -15,7 +15,7 @@ use crate::protection::verdict::Finding;
 use crate::root::node::state::{File, Writer};
 use crate::root::node::user::Account;
 use crate::support::text::list;
-use crate::world::real::has_route;
+use crate::world::real::lacks_route;
 
 pub(super) struct Fallback {
     last: LastAnswer,
@@ -38,21 +38,21 @@ struct LastAnswer {
 }
 
 impl Fallback {
-    pub(super) fn load(name: &str) -> Fallback {
-        let last = match File::LastAnswer.read_json::<LastAnswer>() {
-            Ok(Some(last)) if last.name == name => last,
+    pub(super) fn load(name: &str) -> Result<Fallback> {
+        let last = match File::LastAnswer.read_unless_damaged::<LastAnswer>()? {
+            Some(last) if last.name == name => last,
             _ => LastAnswer {
                 name: name.to_owned(),
                 ..LastAnswer::default()
             },
         };
-        Fallback {
+        Ok(Fallback {
             last,
             // Assume a DNS outage until a lookup succeeds, because the service may start during
             // one.
             outage: Some(Outage::new(Instant::now())),
             due: Instant::now(),
-        }
+        })
     }
 
     pub(super) fn is_due(&self) -> bool {
@@ -79,13 +79,13 @@ impl Fallback {
         }
 
         let symptom = match ask_name_servers(RESOLV_CONF, &name).await {
-            Err(error @ LookupError::Unreadable(..)) => bail!(error),
             Err(LookupError::NoAddress(_)) => Symptom::NoAddress,
+            Err(error) => bail!(error),
             Ok(_)
                 if self.outage.is_some()
-                    && dns::echoes(RESOLV_CONF, &self.last.addresses).await =>
+                    && dns::echoes(RESOLV_CONF, &self.last.addresses).await? =>
             {
-                if dns::resolves_upstream(&name).await {
+                if dns::resolves_upstream(&name).await? {
                     Symptom::EchoOfLiveName
                 } else if self.last.is_known_upstream {
                     Symptom::EchoOfDeadName
@@ -103,8 +103,8 @@ impl Fallback {
 
         // Do not count time as a DNS outage while the node has no route to the load balancer, for
         // example during boot. An entry in `/etc/hosts` would not help then.
-        let lacks_route = |ip: &IpAddr| !has_route((*ip, 443).into());
-        if !self.last.addresses.is_empty() && self.last.addresses.iter().all(lacks_route) {
+        let is_unreachable = |ip: &IpAddr| lacks_route((*ip, 443).into());
+        if !self.last.addresses.is_empty() && self.last.addresses.iter().all(is_unreachable) {
             self.outage = None;
         }
         let outage = self.outage.get_or_insert(Outage::new(begin));
@@ -135,8 +135,8 @@ impl Fallback {
 
     async fn save(&mut self, addresses: Vec<IpAddr>, agent: Account) -> Result<()> {
         if addresses != self.last.addresses {
+            self.last.is_known_upstream = dns::resolves_upstream(&self.last.name).await?;
             self.last.addresses = addresses;
-            self.last.is_known_upstream = dns::resolves_upstream(&self.last.name).await;
         }
         let json = serde_json::to_vec(&self.last)?;
         let writer = Writer::lock(agent.group).await?;

@@ -6,7 +6,7 @@
 //! reads it again, and a removal starts over if the file has changed meanwhile.
 
 use std::fs::{self, OpenOptions};
-use std::io::{self, ErrorKind, Read as _, Seek as _, Write as _};
+use std::io::{self, ErrorKind, Seek as _, Write as _};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 
 use anyhow::{Context as _, Result, bail};
@@ -15,8 +15,9 @@ use tracing::info;
 
 use super::entry::{Edit, next_edit};
 use crate::log;
+use crate::names::MAX_HOSTS_BYTES;
 use crate::protection::verdict::Finding;
-use crate::world::real::open_regular;
+use crate::world::real::read_file;
 
 const PATH: &str = "/etc/hosts";
 /// The maximum number of edits for one update of `/etc/hosts`. Replacing an entry takes two edits;
@@ -78,12 +79,9 @@ impl HostsFile {
 
 /// Reads `/etc/hosts`, and treats a missing file as empty.
 pub(super) fn read() -> Result<Vec<u8>> {
-    let mut text = Vec::new();
-    match open_regular(PATH.as_ref(), 0).and_then(|mut file| file.read_to_end(&mut text)) {
-        Err(error) if error.kind() != ErrorKind::NotFound => {
-            Err(error).with_context(|| format!("cannot read {PATH}"))
-        }
-        _ => Ok(text),
+    match read_file(PATH.as_ref(), MAX_HOSTS_BYTES) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
+        read => read.with_context(|| format!("cannot read {PATH}")),
     }
 }
 

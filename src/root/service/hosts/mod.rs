@@ -72,7 +72,13 @@ async fn follow(
     agent: Account,
     problems: &Problems,
 ) -> Infallible {
-    let mut fallback = name.map(Fallback::load);
+    let mut fallback = loop {
+        match name.map(Fallback::load).transpose() {
+            Ok(fallback) => break fallback,
+            failed => problems.update(Topic::Hosts, &failed),
+        }
+        sleep(POLL_INTERVAL).await;
+    };
     loop {
         let version = file::version();
         let result = match &mut fallback {

@@ -4,7 +4,7 @@
 //! user and network. Among those, it is the one that holds the socket. Only a reader that may trace the
 //! process sees that, which the root service may not. So the name decides otherwise.
 
-use std::collections::BTreeMap;
+use std::collections::btree_map::{BTreeMap, Entry};
 use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -32,9 +32,9 @@ type Network = u64;
 
 impl Apiserver {
     pub(super) fn find(proc: &Path, address: SocketAddr) -> Result<Apiserver> {
-        let is_here = is_own_address(address);
+        let is_here = is_own_address(address)?;
         let found = match is_here {
-            true => network(&Process::myself()?).zip(listener_at(address)),
+            true => network(&Process::myself()?).zip(listener_at(address)?),
             false => listener_in_container(proc, address)?,
         };
         let (its_network, listener) =
@@ -66,8 +66,9 @@ impl Apiserver {
     /// While the apiserver is down, any user can listen at its port. That process must cease to count
     /// when the apiserver is back.
     pub(super) fn still_listens(&self) -> bool {
-        self.listener
-            .is_none_or(|(address, listener)| listener_at(address) == Some(listener))
+        self.listener.is_none_or(|(address, listener)| {
+            listener_at(address).is_ok_and(|now| now == Some(listener))
+        })
     }
 }
 
@@ -81,9 +82,10 @@ fn processes(proc: &Path) -> Result<impl Iterator<Item = Process>> {
 fn listener_in_container(proc: &Path, address: SocketAddr) -> Result<Option<(Network, Listening)>> {
     let mut listeners = BTreeMap::new();
     for process in processes(proc)? {
-        if let Some(network) = network(&process) {
-            let read = || listener_bound_to(&process, address);
-            listeners.entry(network).or_insert_with(read);
+        if let Some(network) = network(&process)
+            && let Entry::Vacant(entry) = listeners.entry(network)
+        {
+            entry.insert(listener_bound_to(&process, address)?);
         }
     }
     let mut of_root = listeners.into_iter().filter_map(|(network, listener)| {

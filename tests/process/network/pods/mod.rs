@@ -12,6 +12,7 @@ use lab::starvation::Starvation;
 use self::node::*;
 use crate::support::*;
 
+mod counts;
 mod distrust;
 mod node;
 

@@ -1,0 +1,172 @@
+# The parts of installers.sh about clusters that have a history, and about the worst hour.
+# shellcheck disable=SC2154 # The script that sources this file sets the variables.
+
+# serve MACHINE NAMES [EXTENSION]: restarts this apiserver with a certificate of its own.
+serve() {
+    certificate "serving-$1" /CN=kube-apiserver -CA ca.crt -CAkey ca.key -addext "subjectAltName=$2" -addext "${3-basicConstraints=CA:false}"
+    running=''
+    start_apiserver "$1" "--tls-cert-file=/shared/serving-$1.crt" "--tls-private-key-file=/shared/serving-$1.key"
+}
+
+serve_own_address() { serve "$1" "IP:$(address "$1"),$2"; }
+
+remedy_of() { on "$1" prismesh status --json | jq -r --arg text "$2" '.verdict.findings[] | select(tostring | contains($text)) | .remedy'; }
+
+late-load-balancer() {
+    step "The load balancer came later, and the ConfigMaps still name cp-1"
+    apiservers 6443
+    each "$control_planes" serve_own_address IP:10.88.0.10,IP:10.96.0.1,DNS:kubernetes,DNS:kubernetes.default.svc
+    each "$nodes" kubeadm_node
+    publish_for_kube_proxy 10.88.0.11:6443
+    publish_cluster_info 10.88.0.11:6443
+    enables cp-1 degraded
+    each "cp-2 worker-1" enables degraded
+    each "cp-2 worker-1" becomes degraded "kube-proxy.*10.88.0.11:6443"
+    outlasts_load_balancer worker-1
+    step "The printed command mends it"
+    # There is no DaemonSet to restart.
+    quietly eval "$(remedy_of worker-1 kube-proxy | sed 's/^run `//; s/ && .*//')"
+    each "$nodes" becomes protected
+    outlasts_load_balancer $nodes
+}
+
+other-names() {
+    step "The certificates lack kubernetes and kubernetes.default.svc"
+    kubeadm_layout
+    each "$control_planes" serve_own_address IP:10.88.0.10
+    enable_nodes_with
+    outlasts_load_balancer $nodes
+
+    step "A certificate with CA:TRUE gets its cause and its remedy"
+    clean_up
+    each "$control_planes" serve "IP:10.88.0.10,IP:10.88.0.11,IP:10.88.0.12" basicConstraints=CA:true
+    kubeadm_node worker-1
+    request worker-1 "$endpoint"
+    refuses worker-1 'CA:TRUE.*CA:FALSE'
+}
+
+loopback-name() {
+    step "Control-plane nodes give the endpoint's name the address 127.0.0.1"
+    each "$control_planes" on 'cp /etc/hosts /run/hosts; sed /api.internal.test/s/10.88.0.10/127.0.0.1/ /run/hosts >/etc/hosts'
+    kubeadm_layout api.internal.test:6443
+    each "$control_planes" kubeadm_node "$endpoint"
+    enable_nodes_with
+    outlasts_load_balancer $nodes
+    each "$control_planes" on cp /run/hosts /etc/hosts
+}
+
+vagrant() {
+    step "All machines have 10.0.2.15, and cp-2 advertises it"
+    kubeadm_layout
+    each "$nodes" on 'ip link add nat up type veth peer nat-peer; ip address add 10.0.2.15/24 dev nat'
+    running=''
+    start_apiserver cp-2 --advertise-address 10.0.2.15
+    within 60 prints '10.0.2.15:6443,10.88.0.11:6443$' kubectl get endpoints kubernetes -o 'jsonpath={range .subsets[0].addresses[*]}{","}{.ip}:6443{end}'
+    enable_nodes_with
+    each "cp-1 worker-1" becomes protected '10.0.2.15.*--advertise-address'
+    lacks 'sa.key|service-account' findings_of worker-1
+    lacks '^apiservers:' on worker-1 cat $state/agent.yaml
+    prints '^apiservers: \["10.88.0.11:6443"]' on cp-1 cat $state/agent.yaml
+    outlasts_load_balancer worker-1
+    each "$nodes" on ip link delete nat
+}
+
+silent-name-server() {
+    step "The first name server is silent, and there are five search domains"
+    kubeadm_layout api.cluster.test:6443
+    serve_name 10.88.0.10
+    on cp-1 iptables -I INPUT -p udp --dport 53 -j DROP
+    printf '%s\n' nameserver\ 10.88.0.{11,10} 'options timeout:1 ndots:5' "search $(echo {a..e}.test)" | on worker-1 'cat >/etc/resolv.conf'
+    enable_worker_alone
+    kill_load_balancer
+    quietly on worker-1 kubectl --kubeconfig /etc/kubernetes/kubelet.conf --request-timeout 30s get --raw /version
+    endpoint=10.88.0.10:6443 start_load_balancer
+    on worker-1 ': >/etc/resolv.conf'
+    on cp-1 iptables -D INPUT -p udp --dport 53 -j DROP
+    on lb systemctl stop name-server
+}
+
+# dead_webhook POLICY: each write waits 10 s for a webhook that does not answer.
+dead_webhook() {
+    quietly kubectl apply --server-side -f - <<-EOF
+		apiVersion: admissionregistration.k8s.io/v1
+		kind: ValidatingWebhookConfiguration
+		metadata: {name: dead}
+		webhooks:
+		  - name: dead.example.com
+		    clientConfig: {url: "https://10.88.0.10:8443"}
+		    rules: [{apiGroups: ["", rbac.authorization.k8s.io, authentication.k8s.io, authorization.k8s.io], apiVersions: ["*"], operations: ["*"],
+		      resources: [secrets, serviceaccounts, roles, rolebindings, selfsubjectreviews, selfsubjectaccessreviews]}]
+		    admissionReviewVersions: [v1]
+		    sideEffects: None
+		    failurePolicy: $1
+	EOF
+}
+
+dead-webhooks() {
+    local rule="INPUT -p tcp --dport 8443 -j DROP"
+    step "Nodes are enabled while the load balancer and the admission webhooks are dead"
+    kubeadm_layout
+    enables cp-1 protected
+    on lb iptables -I "$rule"
+    dead_webhook Fail
+    within 60 fails_with webhook kubectl create secret generic test --dry-run=server
+    kill_load_balancer
+    each "$nodes" enables protected --apiserver 10.88.0.11:6443
+    all_gossip
+    each "$nodes" request "$endpoint"
+    start_load_balancer
+
+    step "The first enable outwaits a webhook that fails open"
+    quietly kubectl delete validatingwebhookconfiguration dead
+    within 60 kubectl create secret generic test --dry-run=server
+    clean_up
+    kubeadm_layout
+    dead_webhook Ignore
+    enables cp-1 protected
+    quietly kubectl delete validatingwebhookconfiguration dead
+    enables worker-1 protected
+    on lb iptables -D "$rule"
+}
+
+careful-disable() {
+    step "disable asks the load balancer itself while the agent is frozen"
+    kubeadm_layout
+    enable_worker_alone
+    kill_load_balancer
+    # The watchdog would replace the agent.
+    on worker-1 'mkdir /run/systemd/system/prismesh.service.d; printf "[Service]\nWatchdogSec=0\n" >/run/systemd/system/prismesh.service.d/test.conf
+        systemctl daemon-reload; systemctl restart prismesh; systemctl kill --signal STOP prismesh'
+    fails_with 'load balancer .* does not work' unwrapped on worker-1 'set -o pipefail; prismesh disable'
+    on worker-1 'systemctl kill --signal CONT prismesh; rm -r /run/systemd/system/prismesh.service.d; systemctl daemon-reload'
+    within 60 request worker-1 "$endpoint"
+    start_load_balancer
+
+    step "A failure of systemctl deletes nothing"
+    printf '#!/bin/sh\necho Connection timed out >&2\nexit 1\n' | put worker-1 /run/broken/systemctl --mode 755
+    fails_with 'Connection timed out' on worker-1 'PATH=/run/broken:$PATH prismesh disable --force'
+    on worker-1 test -e $state/agent.yaml
+    becomes worker-1 protected
+}
+
+# Prints the milliseconds from the loss of etcd at cp-1 until worker-1 evicts its clients.
+time_lost_etcd() {
+    local began rule="OUTPUT -p tcp --dport 2379 -j DROP"
+    on worker-1 systemctl restart prismesh
+    within 60 ready_apiservers worker-1 2
+    all_gossip
+    began=$(date +%s%3N)
+    on cp-1 iptables -I "$rule"
+    timeout 30 bash -c "until '$here/on' worker-1 'prismesh status --json' | grep -q etcd; do sleep 0.1; done"
+    echo $(($(date +%s%3N) - began))
+    on cp-1 iptables -D "$rule"
+}
+
+second-etcd() {
+    step "A second etcd does not delay the news that the first is lost"
+    kubeadm_layout
+    enable_nodes_with
+    for _ in 1 2 3; do time_lost_etcd; done
+    apiservers 6443 "'--etcd-servers-overrides=/events#http://10.88.0.10:2379'"
+    for _ in 1 2 3; do time_lost_etcd; done
+}
