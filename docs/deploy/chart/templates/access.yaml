@@ -49,7 +49,7 @@ kind: RoleBinding
 {{ include "prismesh.metadata" (list $ (print "-" $role) dict) }}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}-{{ $role }}}
 subjects:
-  - {kind: ServiceAccount, name: {{ $name }}-{{ $role }}, namespace: {{ $.Release.Namespace }}}
+  - {kind: ServiceAccount, name: {{ $name }}-{{ $role }}, namespace: {{ quote $.Release.Namespace }}}
 {{- end }}
 {{- range $namespace := list "default" "kube-system" "kube-public" "kube-node-lease" }}
 ---
@@ -82,6 +82,6 @@ metadata:
     {{- include "prismesh.labels" $ | nindent 4 }}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}-chart}
 subjects:
-  - {kind: ServiceAccount, name: {{ $name }}-control-plane, namespace: {{ $.Release.Namespace }}}
-  - {kind: ServiceAccount, name: {{ $name }}-worker, namespace: {{ $.Release.Namespace }}}
+  - {kind: ServiceAccount, name: {{ $name }}-control-plane, namespace: {{ quote $.Release.Namespace }}}
+  - {kind: ServiceAccount, name: {{ $name }}-worker, namespace: {{ quote $.Release.Namespace }}}
 {{- end }}

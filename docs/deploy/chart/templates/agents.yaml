@@ -51,7 +51,7 @@ spec:
           requiredDuringSchedulingIgnoredDuringExecution:
             nodeSelectorTerms:
               - matchExpressions:
-                  - key: {{ $.Values.controlPlaneLabel }}
+                  - key: {{ quote $.Values.controlPlaneLabel }}
                     operator: {{ ternary "Exists" "DoesNotExist" (eq $role "control-plane") }}
       securityContext:
         runAsUser: {{ $user }}
@@ -142,7 +142,7 @@ spec:
             - {name: state, mountPath: /var/lib/prismesh}
       volumes:
         - name: config
-          configMap: {name: {{ $.Release.Name }}}
+          configMap: {name: {{ quote $.Release.Name }}}
         {{- if eq $role "control-plane" }}
         - name: proc
           hostPath: {path: /proc, type: Directory}
