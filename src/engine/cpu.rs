@@ -55,12 +55,22 @@ impl Cpu {
 
     /// Whether the apiserver's own work leaves it no spare CPU.
     pub(super) fn is_saturated(self) -> bool {
-        self.used > self.limit / CROWDED_DIVISOR && !self.has_margin() && !self.has_fallen()
+        self.used > self.limit / CROWDED_DIVISOR
+            && !self.is_margin(self.spare)
+            && !self.has_fallen()
+    }
+
+    /// What the apiserver's load leaves. A busy apiserver has more spare CPU in each lull.
+    pub(super) fn room(self) -> u32 {
+        self.capacity().saturating_sub(self.load)
     }
 
     pub(super) fn has_margin(self) -> bool {
-        let capacity = u64::from(self.capacity());
-        self.spare > 0 && 100 * u64::from(self.spare) >= MARGIN_PERCENT * capacity
+        self.is_margin(self.room())
+    }
+
+    fn is_margin(self, cpu: u32) -> bool {
+        cpu > 0 && 100 * u64::from(cpu) >= MARGIN_PERCENT * u64::from(self.capacity())
     }
 
     /// Whether this apiserver could do all the work of `other` too.

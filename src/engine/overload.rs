@@ -19,8 +19,8 @@
 //! the others.
 //!
 //! An overload also delays `/readyz`, fails the etcd check, causes retransmissions, and leaves pings
-//! unanswered for seconds. So on a saturated apiserver, these *symptoms* need the same room, until they
-//! have lasted for 20 s.
+//! unanswered for seconds. So on a saturated apiserver, these *symptoms* need the same room, for their
+//! first 20 s, and for as long as its pings show a backlog.
 //!
 //! A cause may follow its clients, as a heavy client does. So an apiserver that this node has left as
 //! slow is no target for five minutes. The exception is one whose use had fallen, if the clients now
@@ -36,6 +36,7 @@ use super::endpoint::Endpoint;
 use super::event::StayReason;
 use super::ping_history::FAULT_INTERVALS;
 use super::pinger::OVERLOAD_INTERVALS;
+use super::policy::PING_INTERVAL;
 
 /// In turns, the nodes would fill the targets' spare CPU in this many seconds. The figures show the effect
 /// of a turn in about half that time.
@@ -66,7 +67,10 @@ pub(super) fn needs_fresh_figures(all: &[Assessment]) -> bool {
 
 /// Whether a failing `/readyz` or packet loss may be only a symptom of the apiserver's own load.
 pub(super) fn explains_symptoms(endpoint: &Assessment) -> bool {
-    endpoint.strain.is_saturated() && endpoint.strain.symptom_time < SYMPTOM_TIME
+    let (pings, strain) = (&endpoint.pings, &endpoint.strain);
+    let has_backlog =
+        pings.is_slow() && !strain.has_loss && pings.unanswered() * PING_INTERVAL < SYMPTOM_TIME;
+    strain.is_saturated() && (strain.symptom_time < SYMPTOM_TIME || has_backlog)
 }
 
 /// Whether unanswered pings may be such a symptom too. An apiserver that hangs uses no CPU, and a
@@ -133,11 +137,11 @@ pub(super) fn find_exit(
         })
     } else if has_any_margin {
         let with_margin = || figures().filter(|target| target.has_margin());
-        let spare: f64 = with_margin().map(|target| f64::from(target.spare)).sum();
+        let room: f64 = with_margin().map(|target| f64::from(target.room())).sum();
         // Without figures, the slow apiserver is taken for one of the targets' size.
         let size = with_margin().map(Cpu::capacity).max().unwrap_or_default();
         let load = cpu.map_or(size, |cpu| cpu.load).max(1);
-        let share = spare / f64::from(load) / FILLING_SECONDS;
+        let share = room / f64::from(load) / FILLING_SECONDS;
         exit(Pace::InTurn(share), &Cpu::has_margin)
     } else if figures().next().is_some() {
         Err(StayReason::NoRoom)

@@ -281,3 +281,26 @@ fn a_node_pushes_its_figures_only_while_an_apiserver_is_slow() {
     pushes_in_a_minute(Server::Hung, None);
     assert_eq!(pushes_in_a_minute(Server::Hung, None), 0);
 }
+
+#[test]
+fn a_short_lull_of_a_busy_apiserver_is_no_room() {
+    let lull = Some([800, 950, 200]);
+    let times = times_until_eviction(20, Server::Status(200), [FULL, lull, lull]);
+    assert!(times.iter().all(Option::is_none), "{times:?}");
+}
+
+#[test]
+fn a_backlog_explains_its_symptoms_for_as_long_as_it_lasts() {
+    for state in [ApiserverState::WithoutEtcd, ApiserverState::NoAnswer] {
+        let mut node = node_with(1, [FULL; 3]);
+        node.set(1, LATE);
+        node.announce(1, state);
+        for server in [LATE, Server::Hung, LATE] {
+            node.set(1, server);
+            play(&mut node, [FULL; 3], 8);
+            node.set(1, LATE);
+            play(&mut node, [FULL; 3], 20);
+        }
+        assert_eq!(node.first_eviction(), None, "{state:?}");
+    }
+}
