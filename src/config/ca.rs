@@ -15,14 +15,8 @@ const BEGIN: &[u8] = b"-----BEGIN CERTIFICATE-----";
 
 /// The certificates of a PEM file that can be trust anchors. Fails if there is none.
 pub(crate) fn parse(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, InvalidValue> {
-    let mut certificates = Vec::new();
-    for block in blocks(&trim_lines(pem)) {
-        if let Ok(certificate) = CertificateDer::from_pem_slice(block)
-            && RootCertStore::empty().add(certificate.clone()).is_ok()
-        {
-            certificates.push(certificate);
-        }
-    }
+    let mut certificates = certificates_in(pem);
+    certificates.retain(|certificate| RootCertStore::empty().add(certificate.clone()).is_ok());
     if certificates.is_empty() {
         return Err(InvalidValue::new(
             "the CA has no usable certificate",
@@ -30,6 +24,15 @@ pub(crate) fn parse(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, InvalidV
         ));
     }
     Ok(certificates)
+}
+
+/// The whole certificates of a PEM file.
+pub(crate) fn certificates_in(pem: &[u8]) -> Vec<CertificateDer<'static>> {
+    let pem = trim_lines(pem);
+    blocks(&pem)
+        .into_iter()
+        .flat_map(CertificateDer::from_pem_slice)
+        .collect()
 }
 
 /// Go's PEM decoder ignores spaces at the end of a line, and that of rustls does not.

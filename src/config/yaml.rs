@@ -147,7 +147,14 @@ impl File<'_> {
     /// Fails on an invisible character outside comments.
     fn check_visible(&self) -> Result<(), ConfigError> {
         for (number, line) in (1..).zip(self.text.lines()) {
-            let before_comment = line.split('#').next().unwrap_or_default();
+            let is_comment = |at: &usize| {
+                line[..*at]
+                    .chars()
+                    .next_back()
+                    .is_none_or(|before| " \t".contains(before))
+            };
+            let comment = line.match_indices('#').map(|(at, _)| at).find(is_comment);
+            let before_comment = &line[..comment.unwrap_or(line.len())];
             check_visible(before_comment)
                 .map_err(|invalid| self.error(number, &invalid.problem, &invalid.fix))?;
         }
@@ -342,6 +349,8 @@ mod tests {
         }
         assert!(rejected("cluster: a\ncluster: b\n").starts_with("p.yaml:2: "));
         assert!(rejected("seeds:\n  - a:1\n\t- b:1\n").starts_with("p.yaml:3: "));
+        assert!(rejected("cluster: team#1\u{a0}\n").contains("U+00A0"));
+        assert!(rejected("cluster: \u{202a}prod\u{202c}\n").contains("U+202A"));
         assert!(rejected("node: b\n---\nca: d\n").contains("not valid YAML"));
     }
 

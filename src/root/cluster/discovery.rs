@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use anyhow::Result;
+use anyhow::{Result, anyhow};
 
 use super::checks::{self, NoEndpoint};
 use super::endpoint::{self, LocatedServer, Location};
@@ -27,8 +27,11 @@ impl Cluster {
         // Refuse OpenShift, unless a redirect is already configured. OpenShift is detected by an
         // API group that other clusters can install too, and a false match must not end a working
         // redirect.
-        if objects.is_openshift && self.endpoint.redirect().is_none() && operator.redirect.is_none()
-        {
+        let is_new = self.endpoint.redirect().is_none() && operator.redirect.is_none();
+        if is_new && let Some(error) = &objects.openshift_error {
+            return Err(anyhow!("cannot tell whether this is OpenShift: {error}").into());
+        }
+        if is_new && objects.is_openshift {
             let reason = "this is OpenShift, whose apiservers have another certificate and CA for each name, and whose \
                           nodes only its own operators may change";
             return Err(NoEndpoint::Refused((
@@ -129,13 +132,24 @@ impl Cluster {
         if self.endpoint.redirect().is_some() && self.stray_kube_proxy == Some(server.to_string()) {
             return Ok(true);
         }
-        let apiservers = self.apiservers();
-        if !matches!(resolve(server).await?[..], [only] if apiservers.contains(&only)) {
+        let (apiservers, ca, name) = (
+            self.apiservers(),
+            &inputs.kubeconfig.ca,
+            server.host.to_string(),
+        );
+        let [address] = resolve(server).await?[..] else {
+            return Ok(false);
+        };
+        // A dead apiserver leaves the list. A dead load balancer differs from it in the certificates.
+        if !apiservers.contains(&address)
+            && (address.ip().is_loopback()
+                || !checks::certificates(ca, &[address], &name)
+                    .await?
+                    .is_empty())
+        {
             return Ok(false);
         }
-        let certificates =
-            checks::certificates(&inputs.kubeconfig.ca, &apiservers, &server.host.to_string())
-                .await?;
+        let certificates = checks::certificates(ca, &apiservers, &name).await?;
         Ok(certificates
             .iter()
             .any(|certificate| certificate.rejection.is_some()))

@@ -199,16 +199,28 @@ impl Cluster {
         let Some(server) = &self.stray_kube_proxy else {
             return Ok(());
         };
-        let endpoint = self.endpoint.redirect().unwrap_or("LOAD-BALANCER:PORT");
-        Err(Finding::degraded(
-            format!(
-                "kube-proxy's ConfigMap names {server}, which is not redirected, so kube-proxy fails with that server"
+        let is_apiserver = |server: &str| {
+            self.apiservers()
+                .iter()
+                .any(|address| address.to_string() == server)
+        };
+        let remedy = match self.endpoint.redirect() {
+            None => "put the load balancer's address into the ConfigMaps kube-proxy and cluster-info, and restart kube-proxy; `prismesh status` on a worker prints a command".to_owned(),
+            // The command would tie the kube-proxy of every node to that apiserver.
+            Some(endpoint) if is_apiserver(endpoint) => format!(
+                "this node's kubelet names the apiserver {endpoint}; give kubelet and kube-proxy the load balancer's address"
             ),
-            format!(
+            Some(endpoint) => format!(
                 "run `kubectl -n kube-system get configmap kube-proxy -o yaml | \
                  sed 's|server: https://[^ \\\"]*|server: https://{endpoint}|' | kubectl replace -f - && \
                  kubectl -n kube-system rollout restart daemonset kube-proxy`, or delete that ConfigMap if no kube-proxy runs"
             ),
+        };
+        Err(Finding::degraded(
+            format!(
+                "kube-proxy's ConfigMap names {server}, which is not redirected, so kube-proxy fails with that server"
+            ),
+            remedy,
         ))
     }
 

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::{GeneralPurpose, GeneralPurposeConfig};
 use kube::config::{AuthInfo, ExecAuthCluster, ExecConfig, ExecInteractiveMode};
+use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 
-use crate::config::ca::trim_lines;
+use crate::config::ca::{certificates_in, trim_lines};
 use crate::probe::crypto_provider;
 use crate::root::node::kubeconfig_file::{Cluster, Exec, Field, Invalid, User};
 
@@ -52,7 +52,6 @@ impl Source<'_> {
             impersonate_uid: user.as_uid.to_option(),
             impersonate_groups: user.as_groups.clone(),
             impersonate_user_extra: user.as_user_extra.clone().map(HashMap::from_iter),
-            exec: user.exec.as_ref().map(|exec| self.exec(exec, cluster, ca)),
             ..AuthInfo::default()
         };
         if let Some(name) = user.username.to_option() {
@@ -68,8 +67,13 @@ impl Source<'_> {
             auth_info.auth_provider =
                 Some(serde_json::from_value(provider.clone()).map_err(invalid)?);
         }
+        let identity = self.identity(user)?;
+        // client-go runs the program only for a user without other credentials.
+        if identity.is_none() && auth_info.token.is_none() && auth_info.username.is_none() {
+            auth_info.exec = user.exec.as_ref().map(|exec| self.exec(exec, cluster, ca));
+        }
         Ok(Credentials {
-            identity: self.identity(user)?,
+            identity,
             auth_info,
         })
     }
@@ -99,13 +103,12 @@ impl Source<'_> {
         else {
             return Err(chain_field.invalid("the client certificate has no client-key"));
         };
-        let (chain, key) = (trim_lines(&chain), trim_lines(&key));
-        let chain: Vec<_> = CertificateDer::pem_slice_iter(&chain).flatten().collect();
+        let chain = certificates_in(&chain);
         if chain.is_empty() {
             return Err(chain_field.invalid("the client certificate is not PEM"));
         }
         // Go takes the format of a key from its content, and not from its label.
-        let labelled = PrivateKeyDer::from_pem_slice(&key).ok();
+        let labelled = PrivateKeyDer::from_pem_slice(&trim_lines(&key)).ok();
         let key = labelled.and_then(|key| PrivateKeyDer::try_from(key.secret_der().to_vec()).ok());
         let key =
             key.ok_or_else(|| key_field.invalid("the client key is not PEM, or is encrypted"))?;

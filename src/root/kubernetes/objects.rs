@@ -41,6 +41,8 @@ pub(crate) struct Objects {
     pub(crate) cluster_ip: Option<SocketAddr>,
     pub(crate) secret: Option<Secret>,
     pub(crate) is_openshift: bool,
+    /// Why `is_openshift` is not known. That matters only to a node without a redirect.
+    pub(crate) openshift_error: Option<String>,
     /// k0s may write only the Endpoints object, which Kubernetes mirrors to a slice with a random name.
     slice: Option<EndpointSlice>,
     probe_token: Option<Secret>,
@@ -83,6 +85,7 @@ impl Objects {
             }
         };
         let (secrets, name) = secrets(client, access);
+        let is_openshift = client.is_openshift().await;
         Ok(Objects {
             listed,
             slice,
@@ -93,7 +96,8 @@ impl Objects {
             probe_token: get(&secrets, &format!("{name}-probe")).await?,
             kube_proxy: get(&client.api("kube-system"), "kube-proxy").await?,
             cluster_info: get(&client.api("kube-public"), "cluster-info").await?,
-            is_openshift: client.is_openshift().await?,
+            is_openshift: matches!(is_openshift, Ok(true)),
+            openshift_error: is_openshift.err().map(|error| format!("{error:#}")),
         })
     }
 

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use tokio::time::Instant;
+use tracing::warn;
 
 use crate::agent::reporting::root_problems::PathCheck;
 use crate::config::redirect::Redirect;
@@ -75,9 +76,16 @@ pub(super) async fn run(agent: Account, problems: &Problems, reloads: Reloads) -
             continue;
         }
 
-        let Ok(mut paths) = check_programs(&config, &active, agent.user, &mut certificate).await
-        else {
-            continue;
+        let mut paths = match check_programs(&config, &active, agent.user, &mut certificate).await {
+            Ok(paths) => paths,
+            Err(error) => {
+                warn!(
+                    error = format!("{error:#}"),
+                    "cannot check the clients' path"
+                );
+                due = Instant::now() + PATH_CHECK_INTERVAL;
+                continue;
+            }
         };
         if let Some(cluster_ip) = config.steer_pods {
             // Test whether this node has the privileges and kernel features for `--pods`. Stop

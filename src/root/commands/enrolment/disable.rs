@@ -1,6 +1,7 @@
 //! `prismesh disable`: undoes `enable` on this node, unless clients would then lose the API.
 
 use std::fs;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +16,8 @@ use super::install::Installation;
 use super::units::{self, AGENT, ROOT_SERVICE};
 use crate::admin::Status;
 use crate::config::{OPERATOR_FILE, Settings};
-use crate::probe::Trust;
+use crate::engine::event::{ProbeLimits, ProbeOutcome, ProbeRequest};
+use crate::probe::{TlsProber, Trust};
 use crate::protection::verdict::CONFIRMATION_TIME;
 use crate::report::output::{Failure, Text, print, print_error};
 use crate::root::control_plane;
@@ -26,6 +28,7 @@ use crate::root::node::state::{self, File, agent_config, agent_status};
 use crate::root::service::hosts;
 use crate::support::text::list;
 use crate::world::real::{RealNet, SystemClock, exists, runtime};
+use crate::world::{Clock, Prober as _};
 
 const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -155,20 +158,26 @@ async fn own_refusal() -> Result<Option<String>> {
         return Ok(None);
     };
     let trust = Trust::new(Arc::new(SystemClock), &config)?;
+    let prober = TlsProber::new(Arc::new(RealNet), Clock::start(), trust);
+    let probe = |address: &SocketAddr| {
+        prober.probe(ProbeRequest {
+            endpoint: (*address).into(),
+            server_name: None,
+            is_load_balancer: true,
+            limits: ProbeLimits::OF_PROBES,
+        })
+    };
     let mut problem = "its name does not resolve".to_owned();
-    let addresses = resolve(server).await?;
-    for answer in join_all(
-        addresses
-            .iter()
-            .map(|address| trust.inspect(&RealNet, *address, None)),
-    )
-    .await
-    {
-        problem = match answer.map(|inspection| inspection.rejection) {
-            Ok(None) => return Ok(None),
-            Ok(Some(rejection)) => rejection,
-            Err(error) => format!("{error:#}"),
-        };
+    for result in join_all(resolve(server).await?.iter().map(probe)).await {
+        // An apiserver may refuse an anonymous probe.
+        if let ProbeOutcome::Status {
+            code: 200 | 401 | 403,
+            ..
+        } = result.outcome
+        {
+            return Ok(None);
+        }
+        problem = result.outcome.to_string();
     }
     Ok(Some(format!(
         "the load balancer {server} does not work ({problem}), so this node could lose the API. Repair it first"

@@ -188,6 +188,10 @@ impl Change {
             mode: self.mode,
             group: 0,
         };
+        // A link may lead to a version that another tool manages.
+        if path.is_symlink() {
+            fs::remove_file(path)?;
+        }
         Place::of(path, None)
             .and_then(|place| place.write(content, readers).map(drop))
             .with_context(|| format!("cannot write {}", path.display()))

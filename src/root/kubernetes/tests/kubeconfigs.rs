@@ -88,6 +88,8 @@ const HARMLESS: &[(&str, &str)] = &[
     (CA, "certificate-authority: pki/spaced.crt"),
     (USER, "client-certificate: pki/client.pem\n    client-key: pki/client.pem\n    client-key-data: \"\"\n    client-certificate-data:"),
     (USER, "client-certificate-data: CERT64\n    client-key: pki/mislabelled.key"),
+    (USER, "client-certificate: pki/truncated.pem\n    client-key-data: KEY64"),
+    ("KEY64", "KEY64\n    exec: {apiVersion: client.authentication.k8s.io/v1beta1, command: /missing}"),
     ("KEY64", "KEY64\n    token: ''\n    username: ''\n    password: ''\n    exec: null\n    auth-provider: null\n    as-user-extra: {}"),
 ];
 
@@ -167,6 +169,10 @@ impl Site {
             (
                 "client.pem",
                 format!("# old\n{key}{certificate}").replace('\n', " \n"),
+            ),
+            (
+                "truncated.pem",
+                format!("-----BEGIN CERTIFICATE-----\nAAAA\n{certificate}"),
             ),
             ("mislabelled.key", key.replace("PRIVATE", "RSA PRIVATE")),
             ("token", "SECRET\r\n".to_owned()),

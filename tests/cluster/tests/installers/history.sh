@@ -23,6 +23,13 @@ late-load-balancer() {
     each "cp-2 worker-1" enables degraded
     each "cp-2 worker-1" becomes degraded "kube-proxy.*10.88.0.11:6443"
     outlasts_load_balancer worker-1
+    step "cp-2 is also enabled after cp-1 has left the list"
+    quietly on cp-2 prismesh disable --force
+    on cp-1 systemctl stop apiserver
+    within 60 lacks 10.88.0.11 kubectl get endpoints kubernetes
+    enables cp-2 degraded
+    lacks 'kubectl replace' remedy_of cp-2 kube-proxy
+    start_apiserver cp-1 --tls-cert-file=/shared/serving-cp-1.crt --tls-private-key-file=/shared/serving-cp-1.key
     step "The printed command mends it"
     # There is no DaemonSet to restart.
     quietly eval "$(remedy_of worker-1 kube-proxy | sed 's/^run `//; s/ && .*//')"
