@@ -32,9 +32,11 @@ pub mod engine {
 }
 
 pub mod gossip {
+    pub use crate::gossip::actions::{Action, ActionKind, Subject};
     pub use crate::gossip::crypto::{Cipher, Keyring, Kind};
     pub use crate::gossip::fuzz::receive as fuzz;
     pub use crate::gossip::message::{Record, Report, Update, decode, encode};
+    pub use crate::gossip::pause::PauseOrder;
     pub use crate::protection::verdict::Level;
 }
 

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::cluster::ClusterView;
+use super::events::ClusterEvent;
 use super::status::Status;
 use crate::support::metrics::Metrics;
 use crate::world::BoxFuture;
@@ -26,6 +27,9 @@ pub(crate) trait Backend: Send + Sync {
 
     /// The answer to `/cluster.json`.
     fn cluster(&self) -> BoxFuture<'_, Result<ClusterView, Unavailable>>;
+
+    /// The answer to `/events.json`, oldest first.
+    fn events(&self) -> Result<Vec<ClusterEvent>, Unavailable>;
 
     /// The answer to `/metrics`.
     fn metrics(&self) -> BoxFuture<'_, Result<Metrics, Unavailable>>;

@@ -1,16 +1,15 @@
 //! The JSON of `/cluster.json`, shown by `prismesh status --cluster` and by the web page.
 //!
-//! The JSON contains finished verdicts and messages, so that the command and the page agree. Its
-//! size does not depend on the number of workers. A later version may add fields.
+//! The JSON contains finished verdicts and messages, so that the command and the page agree. A
+//! later version may add fields.
 
 use serde::{Deserialize, Serialize};
 
+use super::events::ClusterEvent;
+pub(crate) use super::nodes::{MAX_NAMES, Nodes};
 use crate::engine::Endpoint;
 use crate::engine::event::HealthState;
 use crate::engine::explain::Cores;
-
-/// The maximum number of node names that are listed for a group of nodes.
-const MAX_NAMES: usize = 5;
 
 /// The whole cluster, as one control-plane node sees it.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -34,6 +33,9 @@ pub(crate) struct ClusterView {
     pub opinions: Vec<Opinion>,
     /// Recent changes in the apiservers' health, newest first.
     pub changes: Vec<StateChange>,
+    /// The last events, newest first, with only some names of their nodes.
+    #[serde(default)]
+    pub events: Vec<ClusterEvent>,
 }
 
 impl ClusterView {
@@ -144,31 +146,15 @@ impl ClusterFinding {
         }
     }
 
+    pub(crate) fn note(text: impl Into<String>) -> ClusterFinding {
+        ClusterFinding {
+            kind: FindingKind::Note,
+            ..ClusterFinding::problem(text)
+        }
+    }
+
     pub(crate) fn is_problem(&self) -> bool {
         self.kind != FindingKind::Note
-    }
-}
-
-/// The nodes to which something applies, such as a finding: their number, and some of their names.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Nodes {
-    pub count: usize,
-    /// Up to `MAX_NAMES` of the nodes' names, in alphabetical order.
-    pub names: Vec<String>,
-    /// Whether the group includes a node based only on a worker's gossip, which is unsigned and
-    /// could be forged.
-    pub reported: bool,
-}
-
-impl Nodes {
-    pub(crate) fn add(&mut self, name: &str, is_reported: bool) {
-        self.count += 1;
-        self.reported |= is_reported;
-        let place = self.names.partition_point(|other| **other < *name);
-        if place < MAX_NAMES {
-            self.names.insert(place, name.to_owned());
-            self.names.truncate(MAX_NAMES);
-        }
     }
 }
 

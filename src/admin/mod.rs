@@ -7,6 +7,7 @@
 //! | `/metrics` | metrics for Prometheus |
 //! | `/status` | JSON, for the command line |
 //! | `/cluster.json` | the [`cluster::ClusterView`], on a control-plane node |
+//! | `/events.json` | the [`events::ClusterEvent`]s of the last day, on a control-plane node |
 //! | `/cluster` | a page that shows the same. Its files are in `src/admin/page` |
 //!
 //! No request changes anything.
@@ -48,7 +49,9 @@ use crate::world::{Listener, Stream};
 mod backend;
 pub(crate) mod cluster;
 mod connections;
+pub(crate) mod events;
 mod host;
+mod nodes;
 mod quota;
 mod server;
 pub(crate) mod status;
@@ -81,8 +84,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_HEAD: usize = 16 << 10;
 /// Maximum lifetime of a connection.
 const CONNECTION_LIFETIME: Duration = Duration::from_secs(60);
-/// Limits the memory for clients that read slowly. `/status` is the only answer that grows with the
-/// number of nodes, up to 20 MB.
+/// Limits the memory for clients that read slowly. The answers in JSON grow with the number of nodes, up
+/// to some dozens of MB.
 const MAX_UNSENT_STATUSES: usize = 4;
 
 /// Serves `backend` on `listener`, which is bound to `address`, until the returned task is aborted.
@@ -193,7 +196,7 @@ async fn serve_request(
 }
 
 const HELP: &str = "prismesh: /healthz (the agent works), /readyz (it serves clients), /metrics (Prometheus), \
-    /status (JSON), /cluster (a page), /cluster.json\n";
+    /status (JSON), /cluster (a page), /cluster.json, /events.json\n";
 
 /// The path, the content type and the content.
 type PageFile = (&'static str, &'static str, &'static str);
@@ -217,7 +220,10 @@ const PAGE_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'sel
 async fn answer(request: Request<Incoming>, server: &Server) -> HttpResponse {
     let backend = &*server.backend;
     let path = request.uri().path();
-    let has_data = matches!(path, "/metrics" | "/status" | "/cluster.json");
+    let has_data = matches!(
+        path,
+        "/metrics" | "/status" | "/cluster.json" | "/events.json"
+    );
     let file = PAGE.iter().find(|(name, ..)| *name == path);
     if !has_data && file.is_none() && !matches!(path, "/" | "/healthz" | "/readyz") {
         return text(StatusCode::NOT_FOUND, HELP);
@@ -235,14 +241,14 @@ async fn answer(request: Request<Incoming>, server: &Server) -> HttpResponse {
             let _turn = server.wait_for_turn().await;
             backend.metrics().await.map(scrape)
         }
-        "/status" => {
+        "/status" | "/cluster.json" | "/events.json" => {
             let permit = server.unsent_statuses.clone().acquire_owned().await.ok();
             let _turn = server.wait_for_turn().await;
-            backend.status().await.map(|status| json(&status, permit))
-        }
-        "/cluster.json" => {
-            let _turn = server.wait_for_turn().await;
-            backend.cluster().await.map(|view| json(&view, None))
+            match path {
+                "/status" => backend.status().await.map(|status| json(&status, permit)),
+                "/cluster.json" => backend.cluster().await.map(|view| json(&view, permit)),
+                _ => backend.events().map(|events| json(&events, permit)),
+            }
         }
         _ => Ok(file.map_or_else(|| text(StatusCode::OK, HELP), page_file)),
     };

@@ -28,7 +28,7 @@ pub(super) struct Server {
     pub(super) rejections: Arc<Rejections>,
     pub(super) budget: Budget,
     pub(super) queue: Mutex<()>,
-    /// Each answer to `/status` holds a permit until it has been sent.
+    /// Each answer in JSON holds a permit until it has been sent.
     pub(super) unsent_statuses: Arc<Semaphore>,
 }
 

@@ -12,7 +12,7 @@ use crate::engine::event::{ApiserverState, HealthState, Role};
 use crate::engine::{Endpoint, Explanation, Source};
 use crate::gossip::Peer;
 pub(crate) use crate::protection::redirect::RedirectState;
-use crate::protection::verdict::{Finding, Verdict};
+use crate::protection::verdict::{Finding, Level, Verdict};
 
 /// The body of `/status`: this node's state, and the API endpoints and peers that it knows.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -46,6 +46,12 @@ pub(crate) struct Status {
     /// [`None`] unless pod protection (`--pods`) is enabled.
     pub pods: Option<PodStatus>,
     pub verdict: Verdict,
+    /// The seconds for which resets are still paused; [`None`] if they are not.
+    #[serde(default)]
+    pub paused_s: Option<f64>,
+    /// Identifies the newest order to pause or resume; 0 if there was none in the last day.
+    #[serde(default)]
+    pub pause_generation: u32,
 }
 
 impl Status {
@@ -183,6 +189,12 @@ pub(crate) struct PeerStatus {
     pub signing_keyring: bool,
     /// The node's total number of upstream connections; [`None`] unless it is alive.
     pub connections: Option<u32>,
+    /// [`None`] unless the node is alive.
+    #[serde(default)]
+    pub verdict: Option<Level>,
+    /// See [`Status::pause_generation`].
+    #[serde(default)]
+    pub pause_generation: u32,
 }
 
 impl From<Peer<'_>> for PeerStatus {
@@ -199,6 +211,8 @@ impl From<Peer<'_>> for PeerStatus {
             version: record.version.clone(),
             keys: record.keys.iter().map(ToString::to_string).collect(),
             signing_keyring: record.has_signing_keyring,
+            verdict: record.verdict.filter(|_| alive),
+            pause_generation: record.pause.generation,
             connections: alive.then(|| {
                 record
                     .observations

@@ -27,6 +27,7 @@ use crate::config::{Config, HostPort};
 use crate::engine::event::{CpuSample, LocalHealth, PodOrders, Role};
 use crate::engine::{Endpoint, Engine, EngineSettings, Event, Routing};
 use crate::gossip::crypto::Keyring;
+use crate::gossip::{ActionKind, Pause};
 use crate::names::Names;
 use crate::proxy::handover::Handover;
 use crate::proxy::{DRAIN_TIMEOUT, Proxy};
@@ -117,8 +118,10 @@ impl Agent {
         let (checks_in, checks) = mpsc::channel(QUEUE_CAPACITY);
         let (resolved_hosts, targets) = watch::channel(hosts_to_resolve(&config));
         let names = Names::start(world.resolver.clone(), targets);
+        let (pause, pause_task) = start_pause(&config, world);
         let inputs = DriverQueues {
             checks,
+            pause: pause.subscribe(),
             news: news.subscribe(),
             proxy_events,
             resolved: names.resolved.clone(),
@@ -135,7 +138,7 @@ impl Agent {
         let (gossip, counters) = (Arc::new(OnceLock::new()), Arc::new(Counters::default()));
         let timeline = Arc::new(Mutex::default());
         let (learnt, learnt_task) = start_learnt(&config, world, commands.clone());
-        let mut tasks = Vec::from_iter(learnt_task);
+        let mut tasks = Vec::from_iter(learnt_task.into_iter().chain(pause_task));
         let config = Arc::new(config);
         let mut driver = Driver {
             engine: wrap_engine(Engine::new(engine_settings(&config, world))),
@@ -153,6 +156,7 @@ impl Agent {
             proxy: proxy.clone(),
             gossip: gossip.clone(),
             news,
+            pause: pause.clone(),
             learnt,
             counters: counters.clone(),
             timeline: timeline.clone(),
@@ -172,6 +176,7 @@ impl Agent {
             events: checks_in,
             proxy,
             gossip,
+            pause,
             routing: routing_updates,
             unresolved: names.unresolved.clone(),
             counters,
@@ -216,6 +221,14 @@ impl Agent {
     /// should use instead.
     pub fn pod_orders(&self) -> watch::Receiver<PodOrders> {
         self.pod_orders.clone()
+    }
+
+    /// Orders all nodes to reset no working connections for so many seconds. Zero ends a pause.
+    ///
+    /// # Errors
+    /// This node cannot sign the order. The text says why.
+    pub fn pause(&self, seconds: u32) -> Result<(), &'static str> {
+        self.shared.pause_for(seconds)
     }
 
     /// Returns the function that takes the samples of the CPU of this node's apiserver.
@@ -323,6 +336,9 @@ impl Agent {
             "took over from the previous agent"
         );
         self.shared.proxy.resume(connections, lost);
+        if lost > 0 {
+            self.shared.record(ActionKind::LostHandover, lost);
+        }
         // Ignore a failed send: the engine's task ends only when the process is exiting.
         let _ = self.shared.events.send(Event::Inherited(histories)).await;
     }
@@ -355,6 +371,21 @@ fn start_learnt(
     let restore = async move |found| _ = driver.send(Command::Restore(found)).await;
     let task = learnt::follow(world.store.clone(), path, learnt.clone(), restore);
     (learnt, Some(AbortOnDropHandle::new(tokio::spawn(task))))
+}
+
+/// Spawns the task that loads and saves the order to pause, unless the node has no gossip.
+fn start_pause(
+    config: &Config,
+    world: &World,
+) -> (watch::Sender<Pause>, Option<AbortOnDropHandle<()>>) {
+    let pause = watch::Sender::default();
+    let task = config.gossip.is_some().then(|| {
+        let (path, cluster) = (config.state_dir.join(files::PAUSE), config.cluster.clone());
+        let (world, pause) = (world.clone(), pause.clone());
+        let task = async move { state::pause::follow(&world, &path, cluster, pause).await };
+        AbortOnDropHandle::new(tokio::spawn(task))
+    });
+    (pause, task)
 }
 
 fn addresses(

@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::driver::{Command, EngineStatus};
 use super::reporting::counters::Counters;
@@ -18,7 +19,7 @@ use crate::admin::{self, Unavailable};
 use crate::config::{Config, Listen};
 use crate::engine::event::CpuSample;
 use crate::engine::{Event, Moment, Routing};
-use crate::gossip::Gossip;
+use crate::gossip::{ActionKind, Gossip, Keyring, Pause};
 use crate::names::Unresolved;
 use crate::protection::verdict::Finding;
 use crate::proxy::Proxy;
@@ -63,8 +64,8 @@ pub(crate) struct Conditions {
     /// The number of open Unix socket connections from the root service. Two can overlap when the
     /// service restarts.
     pub(crate) root_links: usize,
-    /// Why the agent cannot listen for the root service.
-    pub(crate) socket_problem: Option<String>,
+    /// Why the agent cannot listen for the root service and for commands.
+    pub(crate) socket_problem: Option<Finding>,
     pub(crate) root: RootReport,
     /// The error text for `/readyz` until the node first protects its clients; `None` from then on.
     pub(crate) not_yet_protected: Option<String>,
@@ -92,12 +93,8 @@ impl Conditions {
     /// may run without one.
     pub(crate) fn findings(&self) -> Vec<Finding> {
         let mut findings = self.root.findings.clone();
-        if let Some(problem) = &self.socket_problem {
-            findings.push(Finding::degraded(
-                problem,
-                "check the disk and the directory's owner",
-            ));
-        }
+        findings.extend(self.root.check_version());
+        findings.extend(self.socket_problem.clone());
         if let Some(error) = &self.reload_error {
             findings.push(Finding::degraded(
                 format!("the configuration cannot be applied, and the last good configuration is in force: {error}"),
@@ -122,6 +119,7 @@ pub(crate) struct SharedState {
     pub(crate) events: mpsc::Sender<Event>,
     pub(crate) proxy: Proxy,
     pub(crate) gossip: Arc<OnceLock<Gossip>>,
+    pub(crate) pause: watch::Sender<Pause>,
     pub(crate) routing: watch::Receiver<Arc<Routing>>,
     pub(crate) unresolved: watch::Receiver<Unresolved>,
     pub(crate) counters: Arc<Counters>,
@@ -140,6 +138,35 @@ impl SharedState {
         let events = self.events.clone();
         // The next sample follows in a second, so a full queue may drop this one.
         move |sample| _ = events.try_send(Event::CpuSampled(sample))
+    }
+
+    /// Tells the control-plane nodes what has happened to so many connections.
+    pub(crate) fn record(&self, kind: ActionKind, connections: u32) {
+        if let Some(gossip) = self.gossip.get() {
+            gossip.record(kind.into(), connections);
+        }
+    }
+
+    pub(crate) fn pause_for(&self, seconds: u32) -> Result<(), &'static str> {
+        let config = self.config.load();
+        if !config.is_control_plane() {
+            return Err("this node is a worker; run the command on a control-plane node");
+        } else if self.gossip.get().is_none() {
+            return Err("gossip does not run on this node, so no other node would hear the order");
+        } else if !config.keyring().is_some_and(Keyring::can_sign) {
+            return Err(
+                "this node lacks the signing keyring; run the command on another control-plane node",
+            );
+        }
+        let wall = self.world.wall.unix_seconds();
+        self.pause
+            .send_modify(|pause| pause.give(Instant::now(), wall, seconds));
+        Ok(())
+    }
+
+    /// For how long resets are still paused; [`None`] if they are not.
+    pub(crate) fn paused_for(&self) -> Option<Duration> {
+        self.pause.borrow().left(Instant::now())
     }
 
     pub(crate) async fn engine_status(&self) -> Result<EngineStatus, Unavailable> {

@@ -15,9 +15,9 @@ mod man;
 use crate::agent::process::start;
 use crate::config::ConfigOptions;
 use crate::report::output::{self, Failure};
-use crate::report::{peers, status};
+use crate::report::{events, peers, status};
 use crate::root::commands::enrolment::{disable, enable};
-use crate::root::commands::{bundle, config_check, doctor, drill, key};
+use crate::root::commands::{bundle, config_check, doctor, drill, key, pause};
 use crate::root::service;
 
 /// A node-local proxy for the Kubernetes API that discovers the control plane by gossip.
@@ -58,8 +58,21 @@ enum CliCommand {
     /// Show the other nodes.
     ///
     /// The agent of a control-plane node knows all nodes. That of a worker knows the control-plane
-    /// nodes only. For a live control-plane node, STATE is that of its apiserver.
+    /// nodes only. For a live control-plane node, STATE is that of its apiserver. VERDICT is what a node
+    /// says about its own protection. VERSION is shown if any differs from this node's.
     Peers(peers::Peers),
+    /// Show what all nodes have done in the last day, on a control-plane node.
+    ///
+    /// One fault is one line, however many nodes have acted. "Reported" marks what other nodes say,
+    /// which any worker could forge. Works while the API is down.
+    Events(events::Events),
+    /// Stop all nodes from resetting connections that may still work.
+    ///
+    /// Run it as root on a control-plane node. It needs gossip, but not the API. New connections still
+    /// go to healthy apiservers. Exits with 1 if a live node has not confirmed within 15 s.
+    Pause(pause::Pause),
+    /// End a pause on all nodes.
+    Resume(pause::AgentOptions),
     /// Check this node's configuration, network, certificates and clients.
     ///
     /// Changes nothing. Run it as root, with the settings of the agent. Exits with 1 if a check
@@ -67,9 +80,9 @@ enum CliCommand {
     Doctor(Box<doctor::Doctor>),
     /// Check that this node can reach the API while the load balancer is down.
     ///
-    /// Cuts this node from the load balancer's address and port for 20 s, and checks that new
+    /// Cuts this node from the load balancer's address and port, usually for 20 s, and checks that new
     /// connections work and that kubelet renews its lease. Ends the cut at the first failed check, and
-    /// then exits with 1. If the command is killed, the kernel ends the cut after the 20 s.
+    /// then exits with 1. If the command is killed, the kernel ends the cut in time.
     Drill(drill::Drill),
     /// Collect what a bug report needs in one file, without secrets.
     Bundle(Box<bundle::Bundle>),
@@ -129,6 +142,9 @@ fn execute(command: CliCommand) -> Result<(), Failure> {
             .map_err(|logged| Failure::Reported(Failure::from(logged).exit_code())),
         CliCommand::Status(status) => status.execute(),
         CliCommand::Peers(peers) => peers.execute(),
+        CliCommand::Events(events) => events.execute(),
+        CliCommand::Pause(pause) => pause.execute(),
+        CliCommand::Resume(agent) => agent.pause_for(0),
         CliCommand::Doctor(doctor) => doctor.execute(),
         CliCommand::Drill(drill) => drill.execute(),
         CliCommand::Bundle(bundle) => bundle.execute(),

@@ -38,6 +38,8 @@ pub enum Event {
 
     /// What each of the other live control-plane nodes gossips about its apiserver.
     Records(Vec<MemberRecord>),
+    /// An operator has ordered that no connection is reset before this time.
+    PausedUntil(Moment),
 
     Ping(Endpoint, PingEvent),
     ProbeFinished(ProbeResult),
@@ -417,6 +419,13 @@ pub enum LeftOut {
     TooMany,
 }
 
+/// Why a node evicts from no endpoint at all.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Hold {
+    Setting,
+    Pause,
+}
+
 /// Why a node does not evict the clients of a slow apiserver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StayReason {
@@ -473,8 +482,8 @@ pub enum Notice {
         /// How many connections the proxy has to the endpoint, including those that will not be
         /// reset.
         connections: u32,
-        /// Nothing is reset, because the configuration has turned evictions off.
-        is_dry_run: bool,
+        /// Set if nothing is reset.
+        held_by: Option<Hold>,
     },
     /// The clients of a slow apiserver are not evicted. This occurs once for each fault.
     ClientsStay {
@@ -483,6 +492,10 @@ pub enum Notice {
         connections: u32,
     },
     ConnectionsReset(ResetResult),
+    /// So many more clients use the load balancer, although apiservers are known.
+    FellBack {
+        connections: u32,
+    },
     /// All endpoints are down, for these reasons.
     OutageBegan(Vec<(Endpoint, String)>),
     /// An endpoint answers again after an outage of this length.

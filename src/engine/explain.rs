@@ -55,6 +55,9 @@ pub struct Explanation {
     /// [`None`] if this node gets no figures of the apiserver's CPU.
     #[serde(default)]
     pub cpu: Option<Cores>,
+    /// Whether the apiserver is slow, and its clients have nowhere better to go.
+    #[serde(default)]
+    pub clients_stay: bool,
 }
 
 /// An apiserver's [`Cpu`], in cores.
@@ -94,6 +97,7 @@ impl Explanation {
             state_s: 0,
             unready_s: 0,
             cpu: Some(Cores::from(Cpu::default())),
+            clients_stay: false,
         }
     }
 }
@@ -148,6 +152,7 @@ impl Explanation {
             state_s: now.since(monitor.tracker.since()).as_secs(),
             unready_s: monitor.tracker.unready_time(now).as_secs(),
             cpu: assessment.strain.cpu.map(Cores::from),
+            clients_stay: monitor.has_stranded_clients,
         }
     }
 }

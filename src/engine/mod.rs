@@ -70,7 +70,7 @@ use self::assessment::Assessment;
 use self::baseline::Baseline;
 use self::endpoint_set::{EndpointInputs, Entry};
 use cpu::CpuMeter;
-use event::{HealthState, LeftOut, Notice, PingEvent, PodOrders, ResetOrder};
+use event::{HealthState, Hold, LeftOut, Notice, PingEvent, PodOrders, ResetOrder};
 use eviction::ResetReason;
 use history::History;
 use monitor::{Context, Monitor};
@@ -114,6 +114,7 @@ pub struct Engine {
     routing: Routing,
     /// Since when all endpoints have been down.
     outage_began: Option<Moment>,
+    paused_until: Moment,
     pod_orders: PodOrders,
     rebalancer: Rebalancer,
     publisher: HealthPublisher,
@@ -136,6 +137,7 @@ impl Engine {
             schedule: PingSchedule::new(settings.tick),
             routing: Routing::default(),
             outage_began: None,
+            paused_until: Moment::START,
             pod_orders: PodOrders::default(),
             rebalancer: Rebalancer::new(settings.seed),
             publisher: HealthPublisher::default(),
@@ -234,6 +236,7 @@ impl Engine {
                 self.change(|inputs| inputs.baseline = saved.map_or(Baseline::Unset, Baseline::of));
             }
             Event::Records(records) => self.change(|inputs| inputs.records = records),
+            Event::PausedUntil(end) => self.paused_until = end,
             Event::Inherited(histories) => self.inherit(histories),
             Event::Ping(endpoint, event) => self.handle_ping_event(endpoint, event),
             Event::ProbeFinished(probe) => {
@@ -248,11 +251,7 @@ impl Engine {
                 }
             }
             Event::TrustChanged => self.monitors.values_mut().for_each(Monitor::reverify),
-            Event::Connections(open) => {
-                for monitor in self.monitors.values_mut() {
-                    monitor.connections = open.get(&monitor.endpoint).copied().unwrap_or(0);
-                }
-            }
+            Event::Connections(open) => self.count_connections(&open),
             Event::ResetFinished(result) => {
                 if result.reason == ResetReason::Rebalanced {
                     self.rebalancer.handle_result(now, result);
@@ -262,6 +261,30 @@ impl Engine {
                 }
             }
             Event::Wake => {}
+        }
+    }
+
+    fn count_connections(&mut self, open: &BTreeMap<Endpoint, u32>) {
+        let (mut connections, mut knows_apiserver) = (0, false);
+        for monitor in self.monitors.values_mut() {
+            let count = open.get(&monitor.endpoint).copied().unwrap_or(0);
+            if monitor.entry.is_load_balancer() {
+                connections += count.saturating_sub(monitor.connections);
+            } else {
+                knows_apiserver = true;
+            }
+            monitor.connections = count;
+        }
+        if connections > 0 && knows_apiserver {
+            self.log(Notice::FellBack { connections });
+        }
+    }
+
+    fn hold(&self) -> Option<Hold> {
+        if self.inputs.configuration.evicts {
+            (self.now < self.paused_until).then_some(Hold::Pause)
+        } else {
+            Some(Hold::Setting)
         }
     }
 
@@ -538,7 +561,8 @@ impl Engine {
     ///
     /// Returns whether the evicted clients must avoid an apiserver, which changes the ranking.
     fn evict(&mut self, all: &mut [Assessment], has_closed_interval: bool) -> bool {
-        let (has_loss, mut avoided) = (self.schedule.measures_loss(), Vec::new());
+        let (has_loss, held_by, mut avoided) =
+            (self.schedule.measures_loss(), self.hold(), Vec::new());
         for (place, monitor) in self.monitors.values_mut().enumerate() {
             let before = all[place].eviction;
             let mut decision = detector::decide(&all[place], all, has_loss);
@@ -560,16 +584,17 @@ impl Engine {
             let Some(eviction) = eviction else {
                 continue;
             };
-            let (endpoint, evicts) = (monitor.endpoint, self.inputs.configuration.evicts);
-            if before.is_none() {
+            let endpoint = monitor.endpoint;
+            if before.is_none() || held_by != monitor.held_by {
                 self.effects.push(Effect::Notice(Notice::EvictionBegan {
                     endpoint,
                     reason: eviction.reason,
                     connections: monitor.connections,
-                    is_dry_run: !evicts,
+                    held_by,
                 }));
             }
-            if evicts && (has_closed_interval || before != Some(eviction)) {
+            monitor.held_by = held_by;
+            if held_by.is_none() && (has_closed_interval || before != Some(eviction)) {
                 self.effects
                     .push(Effect::Reset(endpoint, ResetOrder::Evict(eviction)));
             }
@@ -631,7 +656,7 @@ impl Engine {
         let configuration = &self.inputs.configuration;
         let mut orders = PodOrders::default();
         if configuration.steers_pods {
-            orders = pods::orders(all, configuration.evicts);
+            orders = pods::orders(all, self.hold().is_none());
         }
         if orders != self.pod_orders {
             self.pod_orders = orders.clone();
@@ -642,8 +667,11 @@ impl Engine {
     fn rebalance(&mut self, all: &[Assessment]) {
         let preferred: Vec<_> = self.routing.preferred().collect();
         let is_left_out = |endpoint| self.left_out.contains_key(&endpoint);
-        let (origins, is_faultless) =
+        let (mut origins, is_faultless) =
             rebalancing::origins(all, &preferred, is_left_out, &self.inputs.configuration);
+        if self.now < self.paused_until {
+            origins.clear();
+        }
         self.rebalancer.update(
             self.now,
             &preferred,

@@ -24,7 +24,7 @@ use super::dials::Dials;
 use super::endpoint::{Endpoint, EndpointTag};
 use super::endpoint_set::Entry;
 use super::event::{
-    ApiserverState, Certificate, Cpu, Effect, HealthState, PingEvent, PingOrder, ProbeLimits,
+    ApiserverState, Certificate, Cpu, Effect, HealthState, Hold, PingEvent, PingOrder, ProbeLimits,
     ProbeOutcome, ProbeRequest, ProbeResult,
 };
 use super::eviction::{Eviction, ResetReason};
@@ -83,6 +83,10 @@ pub(super) struct Monitor {
     readiness: Readiness,
     pub(super) strain: StrainRecord,
     pub(super) standing: Standing,
+    /// The apiserver is slow, and its clients have nowhere better to go.
+    pub(super) has_stranded_clients: bool,
+    /// What held back the last eviction.
+    pub(super) held_by: Option<Hold>,
     /// How `/readyz` failed when it last did, for messages.
     readyz_failure: String,
     pub(super) latency: Latency,
@@ -123,6 +127,8 @@ impl Monitor {
             readiness: Readiness::default(),
             strain: StrainRecord::default(),
             standing: Standing::Usual,
+            has_stranded_clients: false,
+            held_by: None,
             readyz_failure: String::new(),
             latency: Latency::default(),
             certificate: None,
@@ -370,6 +376,7 @@ impl Monitor {
     ) {
         let eviction = decision.eviction;
         self.eviction = eviction;
+        self.has_stranded_clients = decision.stay.is_some();
         if decision.is_starved {
             self.strain.note_starvation();
         }

@@ -71,6 +71,8 @@ pub(super) struct Member {
     pub(super) sighting: Sighting,
     serial: u64,
     pub(super) cluster_size: u32,
+    /// The revision of this node's [actions](super::actions) that the process has answered.
+    revision: u64,
 }
 
 struct Question {
@@ -79,6 +81,8 @@ struct Question {
     /// Whether the report should be sent now. While it has no answer, this is set again every
     /// second, so that the report is retransmitted.
     is_due: bool,
+    /// The revision of the actions in the first attempt; [`None`] before that attempt.
+    revision: Option<u64>,
 }
 
 impl Contact {
@@ -105,6 +109,7 @@ impl Contact {
             nonce: rand::random(),
             attempts_left: attempts,
             is_due: true,
+            revision: None,
         });
     }
 }
@@ -249,16 +254,21 @@ impl Contacts {
 
     /// Returns the destination and the nonce of each gossip report that must be sent or
     /// retransmitted now. Each call uses up one of that report's attempts.
-    pub(super) fn take_due(&mut self) -> Vec<(SocketAddr, Nonce)> {
+    ///
+    /// `revision` is that of this node's actions. The third value is the revision that the destination
+    /// knows, if it is a control-plane node.
+    pub(super) fn take_due(&mut self, revision: u64) -> Vec<(SocketAddr, Nonce, Option<u64>)> {
         let mut due = Vec::new();
         for (address, contact) in &mut self.all {
+            let known = contact.member().map(|member| member.revision);
             if let Some(question) = &mut contact.question
                 && question.is_due
                 && question.attempts_left > 0
             {
                 question.is_due = false;
                 question.attempts_left -= 1;
-                due.push((*address, question.nonce));
+                question.revision.get_or_insert(revision);
+                due.push((*address, question.nonce, known));
             }
         }
         due
@@ -336,7 +346,11 @@ impl Contacts {
             return;
         };
         let previous = contact.member().map(|member| &member.sighting);
+        // A new process has got only the actions that the old one lacked.
+        let is_same = previous.is_some_and(|known| known.record.instance == answer.record.instance);
+        let revision = contact.question.as_ref().and_then(|open| open.revision);
         let member = Member {
+            revision: revision.filter(|_| is_same).unwrap_or(0),
             sighting: Sighting::new(now, self.next_round, from, answer.record, previous),
             serial: answer.serial,
             cluster_size: answer.cluster_size,
@@ -359,6 +373,7 @@ impl Contacts {
                 nonce: rand::random(),
                 attempts_left: ATTEMPTS,
                 is_due: false,
+                revision: None,
             });
         } else if let Some(question) = &mut contact.question {
             // The nonce stays, or a node that answers more slowly than it pushes would expire.

@@ -17,13 +17,14 @@ pub fn receive(keyring: &Keyring, body: &[u8]) {
         name: "fuzz".to_owned(),
         apiservers: vec![SocketAddr::from(([10, 0, 0, 1], 6443))],
         advertise: None,
+        pause: tokio::sync::watch::Sender::default(),
         keyring: keyring.clone(),
     };
     let (now, from) = (Instant::now(), SocketAddr::from(([10, 0, 0, 2], 7447)));
     let cipher = Cipher::new(keyring, &settings.cluster);
     let mut node = GossipProtocol::new(now, &settings, false);
     node.contacts.add(now, [&from]);
-    let nonce = node.contacts.take_due()[0].1;
+    let nonce = node.contacts.take_due(0)[0].1;
     let mut send = |kind, plaintext: &[u8]| {
         let answer = node.receive(now, from, None, &cipher.seal(None, kind, plaintext).ok()?)?;
         Some(cipher.open(&answer).expect("a valid answer").plaintext)
@@ -39,5 +40,5 @@ pub fn receive(keyring: &Keyring, body: &[u8]) {
     membership::decode(body);
     node.tick(now);
     node.news(now);
-    node.take_transmits();
+    node.take_transmits(now);
 }

@@ -16,9 +16,11 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use super::actions::{Action, ActionKind, MAX_ACTIONS, Subject};
 use super::crypto::KeyId;
+use super::pause::PauseOrder;
 use crate::config::keyring::MAX_KEYS;
-use crate::engine::event::{ApiserverState, Cpu, HealthState, Observation, Role};
+use crate::engine::event::{ApiserverState, Cpu, HealthState, Observation, ResetReason, Role};
 use crate::engine::policy::{MAX_ENDPOINTS_PER_MEMBER, MAX_OBSERVATIONS, MAX_REASON_BYTES};
 use crate::engine::{Endpoint, EndpointTag};
 use crate::protection::verdict::Level;
@@ -60,7 +62,7 @@ pub struct Record {
     )]
     pub observations: Vec<Observation>,
 
-    // Only control-plane nodes set the fields from `endpoints` on. Receivers trust these fields
+    // Only control-plane nodes set the fields from `endpoints` to `cpu`. Receivers trust these fields
     // only in a signed message.
     /// Where other nodes reach the node's apiserver.
     pub endpoints: Vec<Endpoint>,
@@ -77,6 +79,15 @@ pub struct Record {
     pub member_endpoints: Vec<Endpoint>,
     /// [`None`] if the node cannot measure its apiserver.
     pub cpu: Option<Cpu>,
+
+    // All nodes set the following fields, which are zero in a cluster where nothing has happened.
+    /// The node has the setting `evict: false`.
+    pub holds_evictions: bool,
+    /// A report has only the generation, by which the node confirms the order.
+    pub pause: PauseOrder,
+    /// Only in a report: the actions that the receiver has not yet answered.
+    #[serde(serialize_with = "write_actions", deserialize_with = "read_actions")]
+    pub actions: Vec<Action>,
 }
 
 /// What each node sends to each control-plane node every few seconds.
@@ -135,6 +146,10 @@ impl Record {
             reason: String::new(),
             member_endpoints: Vec::new(),
             cpu: None,
+            pause: PauseOrder {
+                generation: self.pause.generation,
+                ..PauseOrder::default()
+            },
             ..self
         }
     }
@@ -154,6 +169,7 @@ impl Record {
             && self.endpoints.len() <= MAX_ENDPOINTS_PER_MEMBER
             && self.endpoints.len() + self.member_endpoints.len() <= MAX_APISERVER_ADDRESSES
             && self.members.len() <= MAX_MEMBERS
+            && self.actions.len() <= MAX_ACTIONS
     }
 }
 
@@ -194,10 +210,10 @@ pub fn encode(message: &impl Serialize) -> Vec<u8> {
         .expect("bincode can encode all types of this module")
 }
 
-/// Leaves out zeros at the end, which [`decode`] adds again in every release. So a report pays nothing
-/// for the fields that only signed messages use.
-pub(super) fn encode_report(report: &Report) -> Vec<u8> {
-    let mut bytes = encode(report);
+/// Leaves out zeros at the end, which [`decode`] adds again in every release. So a message pays nothing
+/// for the last fields while they are unused.
+pub(super) fn encode_short(message: &impl Serialize) -> Vec<u8> {
+    let mut bytes = encode(message);
     // The other half of the padding is for the fields that only the receiver knows.
     let end = bytes.iter().rev().take(MISSING_FIELDS.len() / 2);
     let zeros = end.take_while(|byte| **byte == 0).count();
@@ -257,6 +273,20 @@ impl Code for HealthState {
     ];
 }
 
+impl Code for ActionKind {
+    const ALL: &[Self] = &ActionKind::ALL;
+}
+
+impl Code for ResetReason {
+    const ALL: &[Self] = &[
+        Self::Dead,
+        Self::WithoutEtcd,
+        Self::Degraded,
+        Self::CutOff,
+        Self::ClosedPort,
+    ];
+}
+
 fn write_code<T: Code, S: Serializer>(value: &Option<T>, to: S) -> Result<S::Ok, S::Error> {
     to.serialize_u8(T::to_code(*value))
 }
@@ -288,5 +318,52 @@ fn read_observations<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Observati
             connections: connections.into(),
         })
     });
+    Ok(known.collect())
+}
+
+/// An action's kind and reason as codes, its endpoint, and its number, age and counts.
+type EncodedAction = (u8, u8, Option<Endpoint>, [u32; 4]);
+
+fn write_actions<S: Serializer>(all: &[Action], to: S) -> Result<S::Ok, S::Error> {
+    to.collect_seq(all.iter().map(|action| -> EncodedAction {
+        let Subject {
+            kind,
+            endpoint,
+            reason,
+        } = action.subject;
+        let numbers = [
+            action.number,
+            action.age_s,
+            action.connections,
+            action.in_pods,
+        ];
+        (
+            Code::to_code(Some(kind)),
+            Code::to_code(reason),
+            endpoint,
+            numbers,
+        )
+    }))
+}
+
+fn read_actions<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Action>, D::Error> {
+    let all = Vec::<EncodedAction>::deserialize(from)?.into_iter();
+    let known = all.filter_map(
+        |(kind, reason, endpoint, [number, age_s, connections, in_pods])| {
+            let (kind, reason) = (Code::from_code(kind)?, Code::from_code(reason));
+            let subject = Subject {
+                kind,
+                endpoint,
+                reason,
+            };
+            Some(Action {
+                number,
+                age_s,
+                subject,
+                connections,
+                in_pods,
+            })
+        },
+    );
     Ok(known.collect())
 }

@@ -19,6 +19,8 @@
 //! | [`protocol`] | the five rules, as a state machine |
 //! | [`contacts`] | the nodes to which this node reports, and their signed records |
 //! | [`reporters`] | the nodes that report to this control-plane node |
+//! | [`actions`], [`journal`] | what this node has lately done, and a control-plane node's record of all nodes' actions |
+//! | [`pause`] | an operator's order to reset nothing |
 //! | [`membership`] | chitchat |
 //! | [`cookies`], [`crypto`] | the protection against replays, amplification and forgery |
 //! | [`task`] | the socket and the clock |
@@ -26,14 +28,17 @@
 //! The protocol needs neither synchronised clocks nor persistent counters. If gossip fails, a node
 //! stops getting updates, but keeps the working endpoints that it knows.
 
+pub(crate) mod actions;
 mod contacts;
 mod cookies;
 pub(crate) mod crypto;
 pub(crate) mod fuzz;
 mod isolation;
+mod journal;
 mod membership;
 pub(crate) mod message;
 mod metrics;
+pub(crate) mod pause;
 mod peers;
 mod protocol;
 pub(crate) mod reachability;
@@ -51,13 +56,17 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
+pub(crate) use self::actions::{ActionKind, Subject};
 pub(crate) use self::crypto::Keyring;
+pub(crate) use self::journal::{Entry, Sight};
 pub(crate) use self::message::Record;
 pub(crate) use self::metrics::add_metrics;
+pub(crate) use self::pause::{MAX_PAUSE, Pause, PauseOrder};
 pub(crate) use self::peers::{Peer, Survey};
 use self::protocol::GossipProtocol;
 pub(crate) use self::protocol::{GossipSettings, News};
 use self::task::Task;
+use crate::engine::Endpoint;
 use crate::engine::event::{Cpu, LocalHealth};
 use crate::protection::verdict::{Finding, Level};
 use crate::world::{DatagramSocket, World};
@@ -111,6 +120,51 @@ impl Gossip {
 
     pub(crate) fn set_verdict(&self, level: Level) {
         self.change(|protocol, now| protocol.change_record(now, |own| own.verdict = Some(level)));
+    }
+
+    /// Tells the other nodes whether this node has the setting `evict: false`.
+    pub(crate) fn set_evicts(&self, evicts: bool) {
+        let mut evicted = evicts;
+        self.change(|protocol, now| {
+            protocol.change_record(now, |own| {
+                evicted = !std::mem::replace(&mut own.holds_evictions, !evicts);
+            });
+        });
+        match (evicted, evicts) {
+            (true, false) => self.record(ActionKind::EvictionsOff.into(), 0),
+            (false, true) => self.record(ActionKind::EvictionsOn.into(), 0),
+            _ => {}
+        }
+    }
+
+    /// Spreads a change of [`GossipSettings::pause`] at once.
+    pub(crate) fn follow_pause(&self) {
+        self.change(GossipProtocol::follow_pause);
+    }
+
+    /// Tells the control-plane nodes what this node has done to so many connections.
+    pub(crate) fn record(&self, subject: Subject, connections: u32) {
+        self.change(|protocol, now| {
+            protocol.act(now, |actions| actions.add(now, subject, connections));
+        });
+    }
+
+    pub(crate) fn record_in_pods(&self, connections: u32) {
+        self.change(|protocol, now| {
+            protocol.act(now, |actions| actions.add_in_pods(now, connections));
+        });
+    }
+
+    pub(crate) fn see(&self, endpoint: Endpoint, sight: Sight) {
+        self.task
+            .protocol
+            .lock()
+            .see(Instant::now(), Some(endpoint), sight);
+    }
+
+    /// Calls `read` with the journal's entries, oldest first. `read` must not use `self`.
+    pub(crate) fn journal<T>(&self, read: impl FnOnce(&[&Entry]) -> T) -> T {
+        read(&self.task.protocol.lock().journal.entries())
     }
 
     pub(crate) fn set_keyring(&self, keyring: &Keyring) {

@@ -5,16 +5,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
+use super::actions::Actions;
 use super::contacts::{Contacts, MAX_INTERVAL, Member, interval_for};
 use super::cookies::{Header, Issuer, Jar};
 use super::crypto::{Cipher, KeyId, Keyring, Kind, Opened};
 use super::isolation::IsolationWatch;
+use super::journal::{Journal, Sight};
 use super::message::{
     self, MAX_APISERVER_ADDRESSES, MAX_MEMBERS, Record, Referral, Report, Update,
 };
+use super::pause::Pause;
 use super::peers::{self, Survey};
 use super::reporters::Reporters;
 use super::stats::{DropReason, GossipStats};
@@ -37,6 +41,8 @@ pub(crate) struct GossipSettings {
     /// The gossip address that a control-plane node advertises; [`None`] to detect it.
     pub(crate) advertise: Option<SocketAddr>,
     pub(crate) keyring: Keyring,
+    /// Gossip adopts the orders of other nodes into this, and passes it on.
+    pub(crate) pause: watch::Sender<Pause>,
 }
 
 /// What gossip currently knows about the other nodes, for the rest of the agent.
@@ -77,6 +83,12 @@ pub(super) struct GossipProtocol {
     pub(super) contacts: Contacts,
     /// The nodes that send their state to this node. Empty on a worker.
     reporters: Reporters,
+    pause: watch::Sender<Pause>,
+    /// Whether the journal's last word is that resets are paused.
+    is_paused: bool,
+    actions: Actions,
+    /// Empty on a worker.
+    pub(super) journal: Journal,
     pub(super) isolation: IsolationWatch,
     pub(super) stats: GossipStats,
     outbox: Vec<Transmit>,
@@ -120,6 +132,10 @@ impl GossipProtocol {
             jar: Jar::new(),
             contacts: Contacts::new(now),
             reporters: Reporters::default(),
+            pause: settings.pause.clone(),
+            is_paused: false,
+            actions: Actions::default(),
+            journal: Journal::default(),
             isolation: IsolationWatch::new(now),
             stats: GossipStats::default(),
             outbox: Vec::new(),
@@ -162,6 +178,9 @@ impl GossipProtocol {
         let peers = self.survey(now).peers.into_iter();
         let live_peers = peers.filter(|peer| peer.away.is_none()).count();
         self.live_nodes = u32::try_from(live_peers + 1).unwrap_or(u32::MAX);
+        self.follow_pause(now);
+        self.journal.cluster_size = self.cluster_size(now);
+        self.journal.tick(now);
         self.isolation
             .check(now, &self.own, &self.contacts, live_peers > 0);
 
@@ -201,13 +220,17 @@ impl GossipProtocol {
             all.map(|observation| (observation.endpoint, observation.state))
                 .collect::<BTreeMap<_, _>>()
         };
+        let has_new_order = self.own.pause.rank() != before.pause.rank();
         if self.own.verdict != before.verdict
+            || has_new_order
+            || self.own.holds_evictions != before.holds_evictions
             || self.own.keys != before.keys
             || states(&self.own) != states(&before)
         {
             self.contacts.report_soon(now);
         }
         if self.own.status != before.status
+            || has_new_order
             || self.own.members != before.members
             || self.own.member_endpoints != before.member_endpoints
         {
@@ -215,6 +238,62 @@ impl GossipProtocol {
             self.push_repeats_left = PUSH_REPEATS;
             self.push(now, false);
         }
+    }
+
+    /// Spreads a new order to pause, and notes its begin and its end in the journal.
+    pub(super) fn follow_pause(&mut self, now: Instant) {
+        let pause = *self.pause.borrow();
+        let (order, left) = (pause.order(now), pause.left(now));
+        let is_new = order.rank() != self.own.pause.rank();
+        let sight = match left {
+            Some(left) if is_new || !self.is_paused => Some(Sight::Paused(left)),
+            None if self.is_paused && order.generation > 0 && order.lasts_s == 0 => {
+                Some(Sight::Resumed)
+            }
+            None if self.is_paused => Some(Sight::PauseExpired),
+            _ => None,
+        };
+        self.is_paused = left.is_some();
+        if let Some(sight) = sight {
+            self.see(now, None, sight);
+        }
+        if is_new {
+            self.change_record(now, |own| own.pause = order);
+        }
+    }
+
+    pub(super) fn see(&mut self, now: Instant, endpoint: Option<Endpoint>, sight: Sight) {
+        if self.own.is_control_plane() {
+            self.journal
+                .see(now, &self.own, self.name_of(endpoint), sight);
+        }
+    }
+
+    /// Changes this node's actions, and reports them soon.
+    pub(super) fn act(&mut self, now: Instant, change: impl FnOnce(&mut Actions)) {
+        let before = self.actions.revision;
+        change(&mut self.actions);
+        self.contacts.report_soon(now);
+        if self.own.is_control_plane() {
+            for action in self.actions.since(now, before) {
+                let server = self.name_of(action.subject.endpoint);
+                self.journal.add(now, &self.own, true, server, &action);
+            }
+        }
+    }
+
+    /// The name of the control-plane node that announces this endpoint, or else its address.
+    fn name_of(&self, endpoint: Option<Endpoint>) -> String {
+        let Some(endpoint) = endpoint else {
+            return String::new();
+        };
+        let members = self
+            .contacts
+            .members()
+            .map(|member| &member.sighting.record);
+        let mut all = [&self.own].into_iter().chain(members);
+        all.find(|record| record.endpoints.contains(&endpoint))
+            .map_or_else(|| endpoint.to_string(), |record| record.name.clone())
     }
 
     pub(super) fn set_keyring(&mut self, now: Instant, keyring: &Keyring) {
@@ -267,14 +346,17 @@ impl GossipProtocol {
     }
 
     /// All datagrams that must be sent now.
-    pub(super) fn take_transmits(&mut self) -> Vec<Transmit> {
-        for (to, nonce) in self.contacts.take_due() {
-            let report = Report {
+    pub(super) fn take_transmits(&mut self, now: Instant) -> Vec<Transmit> {
+        for (to, nonce, known) in self.contacts.take_due(self.actions.revision) {
+            let mut report = Report {
                 nonce,
                 interval_s: u8::try_from(self.contacts.interval.as_secs()).unwrap_or(u8::MAX),
                 record: self.own.clone().unsigned_part(),
             };
-            self.request(to, Kind::Report, message::encode_report(&report));
+            if let Some(revision) = known {
+                report.record.actions = self.actions.since(now, revision);
+            }
+            self.request(to, Kind::Report, message::encode_short(&report));
         }
         std::mem::take(&mut self.outbox)
     }
@@ -354,7 +436,7 @@ impl GossipProtocol {
         }
 
         let report = message::decode::<Report>(body).filter(|report| report.record.is_valid());
-        let report = report.ok_or(DropReason::Malformed)?;
+        let mut report = report.ok_or(DropReason::Malformed)?;
         let nonce = report.nonce;
         // This node has received its own message, for example because it is one of the seeds.
         // Remember that the address to which it sent the message leads back to this node.
@@ -381,12 +463,17 @@ impl GossipProtocol {
             return self.answer(opened.key, Kind::Referral, &referral);
         }
 
+        for action in std::mem::take(&mut report.record.actions) {
+            let server = self.name_of(action.subject.endpoint);
+            self.journal
+                .add(now, &report.record, false, server, &action);
+        }
         self.reporters.insert(now, from, at, report)?;
         let update = Update {
             nonce: Some(nonce),
-            ..self.update()
+            ..self.update(now)
         };
-        self.answer(opened.key, Kind::Update, &message::encode(&update))
+        self.answer(opened.key, Kind::Update, &message::encode_short(&update))
     }
 
     fn handle_retry(&mut self, from: SocketAddr, opened: &Opened) -> Result<(), DropReason> {
@@ -415,6 +502,7 @@ impl GossipProtocol {
         let update = message::decode::<Update>(&opened.plaintext)
             .filter(|update| update.record.is_valid())
             .ok_or(DropReason::Malformed)?;
+        let order = update.record.pause;
         if let Some(nonce) = update.nonce {
             let contact = self
                 .contacts
@@ -425,15 +513,23 @@ impl GossipProtocol {
         } else if let Some(contact) = self.contacts.updated_by(now, &update) {
             self.cipher.verify(opened)?;
             self.contacts.handle_push(now, contact, update);
+        } else {
+            return Ok(());
+        }
+        if self.pause.send_if_modified(|pause| pause.adopt(now, order)) {
+            self.follow_pause(now);
         }
         Ok(())
     }
 
-    fn update(&self) -> Update {
+    fn update(&self, now: Instant) -> Update {
         Update {
             serial: self.serial,
             cluster_size: self.live_nodes,
-            record: self.own.clone(),
+            record: Record {
+                pause: self.pause.borrow().order(now),
+                ..self.own.clone()
+            },
             ..Update::default()
         }
     }
@@ -443,11 +539,11 @@ impl GossipProtocol {
     fn push(&mut self, now: Instant, is_last: bool) {
         let update = Update {
             is_last,
-            ..self.update()
+            ..self.update(now)
         };
         let Ok(datagram) = self
             .cipher
-            .seal(None, Kind::Update, &message::encode(&update))
+            .seal(None, Kind::Update, &message::encode_short(&update))
         else {
             return;
         };

@@ -148,7 +148,7 @@ impl Task {
     }
 
     pub(super) async fn send_all(&self) {
-        let transmits = self.protocol.lock().take_transmits();
+        let transmits = self.protocol.lock().take_transmits(Instant::now());
         for Transmit {
             source,
             to,

@@ -183,6 +183,8 @@ pub(crate) struct Sweep {
     retries: Retries,
     /// Whether the firewall rules had to be repaired since the last scan.
     pub(crate) was_repaired: bool,
+    /// An operator has paused the resets of connections that may still work.
+    pub(crate) is_paused: bool,
 }
 
 impl Sweep {
@@ -203,7 +205,9 @@ impl Sweep {
     pub(crate) fn is_urgent(&self) -> bool {
         self.connections.values().any(|known| {
             let is_due = known.state == State::Lost
-                || known.state == State::Bypassing && self.phase == Phase::Stable;
+                || known.state == State::Bypassing
+                    && self.phase == Phase::Stable
+                    && !self.is_paused;
             is_due && known.attempts < RESETS_PER_ABORT
         })
     }
@@ -255,7 +259,9 @@ impl Sweep {
             let is_confirmed = before == Some(state);
             match state {
                 State::Lost if is_confirmed => orders.reset_lost.push(inode),
-                State::Bypassing if is_confirmed && scan.phase == Phase::Stable => {
+                State::Bypassing
+                    if is_confirmed && scan.phase == Phase::Stable && !self.is_paused =>
+                {
                     orders.reset_bypassing.push(inode);
                 }
                 State::Bypassing => orders.waiting.push(inode),
@@ -377,6 +383,20 @@ mod tests {
             client: End::default(),
             agent: End::default(),
         }
+    }
+
+    #[test]
+    fn a_pause_spares_a_bypassing_connection_but_not_a_lost_one() {
+        let (mut node, paths) = (Node::new(), [ClientPath::Direct, ClientPath::Nowhere]);
+        node.sweep.is_paused = true;
+        node.sees(&paths);
+        let orders = node.sees_twice(&paths);
+        assert_eq!(
+            (orders.reset_bypassing, orders.reset_lost),
+            (vec![], vec![1])
+        );
+        node.sweep.is_paused = false;
+        assert_eq!(node.sees(&paths).reset_bypassing, [0]);
     }
 
     #[test]

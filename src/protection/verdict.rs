@@ -194,6 +194,10 @@ pub(crate) struct Facts<'a> {
     pub(crate) without_gossip: Option<Finding>,
     /// The operator has chosen `gossip-listen: off`.
     pub(crate) is_gossip_off: bool,
+    /// The operator has chosen `evict: false`.
+    pub(crate) holds_evictions: bool,
+    /// The rest of an operator's pause.
+    pub(crate) paused_for: Option<Duration>,
 }
 
 impl Facts<'_> {
@@ -314,6 +318,15 @@ pub(crate) fn judge(mut facts: Facts<'_>) -> Verdict {
             facts.pods_using_load_balancer,
         ));
         not_covered.extend(name_apiservers_without_figures(facts.endpoints));
+        if facts.holds_evictions {
+            not_covered.push("open connections (`evict` is false)".to_owned());
+        }
+        if let Some(left) = facts.paused_for {
+            let minutes = left.as_secs().div_ceil(60);
+            not_covered.push(format!(
+                "open connections (resets are paused for {minutes} min more)"
+            ));
+        }
         if facts.is_gossip_off && facts.has_list() {
             not_covered.push("leaders whose apiserver loses etcd (gossip is off)".to_owned());
         }

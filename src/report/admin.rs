@@ -153,6 +153,8 @@ pub(crate) mod testing {
             signing_keyring: false,
             connections: None,
             away_s: None,
+            verdict: None,
+            pause_generation: 0,
         }
     }
 
@@ -176,6 +178,8 @@ pub(crate) mod testing {
             peers,
             redirects: Vec::new(),
             pods: None,
+            paused_s: None,
+            pause_generation: 0,
             verdict: crate::protection::verdict::Verdict::default(),
         }
     }

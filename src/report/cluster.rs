@@ -6,7 +6,8 @@ use clap::Args;
 use tokio::time::Instant;
 
 use crate::admin::Status;
-use crate::admin::cluster::{Apiserver, ClusterFinding, ClusterView, Nodes};
+use crate::admin::cluster::{Apiserver, ClusterFinding, ClusterView, MAX_NAMES, Nodes};
+use crate::admin::events::ClusterEvent;
 use crate::engine::event::HealthState;
 use crate::protection::verdict::CONFIRMATION_TIME;
 use crate::report::admin::StatusOptions;
@@ -25,6 +26,8 @@ const MAX_NAME: usize = 64;
 const CUT_NAME: usize = 40;
 /// The column at which a finding's text begins, after its label.
 const INDENT: usize = 9;
+/// Events of this age are mentioned.
+const RECENT_SECONDS: f64 = 600.0;
 
 #[derive(Debug, Args)]
 pub(crate) struct ClusterOptions {
@@ -115,7 +118,9 @@ fn text(view: &ClusterView) -> Text {
         format!(": {}", view.summary).into(),
     ]);
     text.paragraph("");
-    let findings: Vec<_> = view.findings.iter().map(finding).collect();
+    let mut findings: Vec<_> = view.findings.iter().map(finding).collect();
+    findings.extend(recent_events(view).as_ref().map(finding));
+    let count = findings.len();
     let other_lines = FRAME_LINES + findings.iter().map(Text::height).sum::<usize>();
     let capacity = MAX_LINES.saturating_sub(other_lines).max(MIN_TABLE_LINES);
     let mut apiservers: Vec<_> = view.apiservers.iter().collect();
@@ -130,7 +135,7 @@ fn text(view: &ClusterView) -> Text {
     }
     for (place, lines) in findings.into_iter().enumerate() {
         if text.height() + lines.height() >= MAX_LINES {
-            left_out += view.findings.len() - place;
+            left_out += count - place;
             break;
         }
         text.append(lines);
@@ -141,6 +146,21 @@ fn text(view: &ClusterView) -> Text {
         ));
     }
     text
+}
+
+/// A note about the last ten minutes. It quotes what nodes have done, rather than what this one has seen.
+fn recent_events(view: &ClusterView) -> Option<ClusterFinding> {
+    let mut recent = view
+        .events
+        .iter()
+        .filter(|event| event.ago_s <= RECENT_SECONDS);
+    let has_cut = |event: &&ClusterEvent| event.connections + event.in_pods > 0;
+    let event = recent.clone().find(has_cut).or(recent.next())?;
+    Some(ClusterFinding::note(format!(
+        "{} ago, {}. `prismesh events --since 10m` has all",
+        duration(event.ago_s),
+        event.marked_text()
+    )))
 }
 
 fn apiserver_table(apiservers: &[&Apiserver]) -> Text {
@@ -183,7 +203,12 @@ fn finding(finding: &ClusterFinding) -> Text {
 
 /// Lists as many node names as fit on one line (at least one), and counts the rest.
 fn names(nodes: &Nodes) -> String {
-    let names: Vec<_> = nodes.names.iter().map(|name| cut(name)).collect();
+    let names: Vec<_> = nodes
+        .names
+        .iter()
+        .take(MAX_NAMES)
+        .map(|name| cut(name))
+        .collect();
     let prefix = if nodes.reported { "reported by " } else { "" };
     let line = |shown: usize| match (names[..shown].join(", "), nodes.count.saturating_sub(shown)) {
         (names, 0) => format!("{prefix}{names}"),

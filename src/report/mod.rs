@@ -3,6 +3,7 @@
 
 pub(crate) mod admin;
 pub(crate) mod cluster;
+pub(crate) mod events;
 pub(crate) mod output;
 pub(crate) mod peers;
 pub(crate) mod status;

@@ -4,6 +4,7 @@ use clap::Args;
 
 use crate::admin::{PeerStatus, Status};
 use crate::engine::event::{ApiserverState, Role};
+use crate::protection::verdict::Level;
 use crate::report::admin::StatusOptions;
 use crate::report::output::{Failure, Span, Text, Tone, print_json};
 use crate::report::table::{NONE, duration, optional, table};
@@ -25,9 +26,17 @@ impl Peers {
 }
 
 fn text(status: &Status) -> Text {
-    let rows: Vec<_> = status.peers.iter().map(row).collect();
+    let is_mixed = status
+        .peers
+        .iter()
+        .any(|peer| peer.version != status.version);
+    let rows: Vec<_> = status
+        .peers
+        .iter()
+        .map(|peer| row(peer, is_mixed))
+        .collect();
     let heading = [
-        "NAME", "ROLE", "ADDRESS", "STATE", "VERSION", "KEYS", "CONNS",
+        "NAME", "ROLE", "ADDRESS", "STATE", "VERDICT", "VERSION", "KEYS", "CONNS",
     ];
     let mut text = match (&rows[..], status.gossip) {
         ([], Some(_)) => "No other node has answered.".into(),
@@ -43,7 +52,8 @@ fn text(status: &Status) -> Text {
     text
 }
 
-fn row(peer: &PeerStatus) -> [Span; 7] {
+/// The version is shown only if the cluster `is_mixed`, so that a row fits into one line.
+fn row(peer: &PeerStatus, is_mixed: bool) -> [Span; 8] {
     let keys = if peer.keys.is_empty() {
         NONE.to_owned()
     } else {
@@ -65,7 +75,12 @@ fn row(peer: &PeerStatus) -> [Span; 7] {
         peer.role.as_str().into(),
         peer.address.into(),
         tone.paint(state(peer)),
-        (&peer.version).into(),
+        match peer.verdict {
+            Some(level @ Level::Degraded) => Tone::Warning.paint(level.as_str()),
+            Some(level @ Level::Unprotected) => Tone::Bad.paint(level.as_str()),
+            level => optional(level.map(Level::as_str)).into(),
+        },
+        optional(is_mixed.then_some(&peer.version)).into(),
         (keys + signing).into(),
         optional(peer.connections).into(),
     ]
@@ -110,11 +125,22 @@ mod tests {
     }
 
     #[test]
+    fn a_live_node_shows_its_verdict() {
+        let worker = PeerStatus {
+            verdict: Some(Level::Unprotected),
+            ..testing::peer("w", Role::Worker)
+        };
+        let text = text(&testing::status(vec![worker])).to_string();
+        assert!(text.contains("live   unprotected"), "{text}");
+    }
+
+    #[test]
     fn the_table_has_the_documented_columns() {
         let worker = PeerStatus {
             keys: vec!["0a1b2c3d".to_owned()],
             signing_keyring: true,
             connections: Some(4),
+            version: "0.2.0".to_owned(),
             ..testing::peer("w", Role::Worker)
         };
         let control_plane = PeerStatus {
@@ -125,7 +151,7 @@ mod tests {
             text(&testing::status(vec![control_plane, worker])).to_string(),
             "NAME  ROLE           ADDRESS        STATE  VERSION  KEYS              CONNS\n\
              cp    control-plane  10.0.0.1:7447  ready  0.1.0    -                 -\n\
-             w     worker         10.0.0.1:7447  live   0.1.0    0a1b2c3d signing  4\n"
+             w     worker         10.0.0.1:7447  live   0.2.0    0a1b2c3d signing  4\n"
         );
     }
 }

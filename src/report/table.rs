@@ -4,7 +4,8 @@ use jiff::fmt::friendly::SpanParser;
 
 use crate::engine::event::HealthState;
 use crate::engine::explain::Cores;
-use crate::report::output::{Span, Text, Tone, WIDTH};
+use crate::report::output::{Span, Text, Tone, WIDTH, printable};
+pub(crate) use crate::support::text::duration;
 
 /// A cell without a value.
 pub(crate) const NONE: &str = "-";
@@ -89,16 +90,14 @@ pub(crate) fn load_and_spare(cpu: Option<Cores>) -> String {
     optional(cpu.map(|cpu| format!("{:.2}/{:.2}", cpu.load, cpu.spare)))
 }
 
-/// A duration in its largest suitable unit.
-pub(crate) fn duration(seconds: f64) -> String {
-    const UNITS: [(f64, f64, &str); 3] = [
-        (120.0, 1.0, "s"),
-        (7_200.0, 60.0, "min"),
-        (172_800.0, 3_600.0, "h"),
-    ];
-    match UNITS.iter().find(|(limit, ..)| seconds < *limit) {
-        Some((_, length, unit)) => format!("{:.0} {unit}", seconds / length),
-        None => format!("{:.0} d", seconds / 86_400.0),
+/// A list of node names that fits into a message.
+pub(crate) fn first_names(nodes: &[String]) -> String {
+    const MAX_NAMED_NODES: usize = 5;
+    let (named, more) = nodes.split_at(nodes.len().min(MAX_NAMED_NODES));
+    let named = printable(&named.join(", "));
+    match more.len() {
+        0 => named,
+        count => format!("{named} and {count} more"),
     }
 }
 

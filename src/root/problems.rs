@@ -133,6 +133,7 @@ impl Problems {
             counts: self.counts.get(),
             pods: self.pods.borrow().clone(),
             steering_ends: self.steering_ends.get(),
+            version: Some(env!("CARGO_PKG_VERSION").to_owned()),
         };
         // Send only changes, so that the agent is not woken after every reconcile.
         if report != *self.report.borrow() {

@@ -64,6 +64,19 @@ pub(crate) fn is_invisible(character: char) -> bool {
         )
 }
 
+/// A duration in its largest suitable unit.
+pub(crate) fn duration(seconds: f64) -> String {
+    const UNITS: [(f64, f64, &str); 3] = [
+        (120.0, 1.0, "s"),
+        (7_140.0, 60.0, "min"),
+        (172_800.0, 3_600.0, "h"),
+    ];
+    match UNITS.iter().find(|(limit, ..)| seconds < *limit) {
+        Some((_, length, unit)) => format!("{:.0} {unit}", seconds / length),
+        None => format!("{:.0} d", seconds / 86_400.0),
+    }
+}
+
 /// Joins values with commas, for a field of the log or for a message.
 pub(crate) fn list(values: impl IntoIterator<Item = impl ToString>) -> String {
     values

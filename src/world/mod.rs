@@ -392,4 +392,8 @@ pub trait WallClock: Send + Sync {
             .unwrap_or_default();
         u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
     }
+
+    fn unix_seconds(&self) -> u32 {
+        u32::try_from(self.unix_millis() / 1_000).unwrap_or(u32::MAX)
+    }
 }

@@ -73,3 +73,35 @@ tests:
         eval_time: 15m
         exp_samples:
           - {labels: '{endpoint="small-vip"}', value: 1}
+
+  - name: faults that come and go every four minutes fire within half an hour
+    interval: 1m
+    input_series:
+      - {series: 'prismesh_upstream_state{state="ready",source="service",instance="a",endpoint="cp-1"}', values: 1 1 0 0 1 1 0 0 1 1 0 0 1 1 0 0 1 1 0 0 1 1 0 0 1 1 0 0 1 1 0 0 1 1 0 0 1 1 0 0 1 1 0 0 1 1 0 0 1 1 0 0 1 1 0 0 1 1 0 0}
+      - {series: 'prismesh_upstream_resets_total{reason="dead",instance="a",endpoint="cp-1"}', values: 0 0 0 0 1 1 1 1 2 2 2 2 3 3 3 3 4 4 4 4 5 5 5 5 6 6 6 6 7 7 7 7 8 8 8 8 9 9 9 9 10 10 10 10 11 11 11 11 12 12 12 12 13 13 13 13 14 14 14 14}
+      - {series: 'process_start_time_seconds{job="prismesh"}', values: 0 0 0 0 1 1 1 1 2 2 2 2 3 3 3 3 4 4 4 4 5 5 5 5 6 6 6 6 7 7 7 7 8 8 8 8 9 9 9 9 10 10 10 10 11 11 11 11 12 12 12 12 13 13 13 13 14 14 14 14}
+      - {series: 'prismesh_upstream_clients_stay{endpoint="cp-1"}', values: 1 1 0 0 1 1 0 0 1 1 0 0 1 1 0 0 1 1 0 0 1 1 0 0 1 1 0 0 1 1 0 0 1 1 0 0 1 1 0 0 1 1 0 0 1 1 0 0 1 1 0 0 1 1 0 0 1 1 0 0}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples:
+          - {labels: '{alertname="PrismeshEndpointFlaps"}', value: 1}
+          - {labels: '{alertname="PrismeshRepeatedEvictions"}', value: 1}
+          - {labels: '{alertname="PrismeshAgentRestarts"}', value: 1}
+          - {labels: '{alertname="PrismeshClientsStay"}', value: 1}
+
+  - name: an upgrade with a rolling reboot, and a pause, stay silent
+    interval: 1m
+    input_series:
+      - {series: 'prismesh_upstream_state{state="ready",source="service",instance="a",endpoint="cp-1"}', values: 1x4 0 1 1 0 0 0 0 1x60}
+      - {series: 'prismesh_upstream_state{state="ready",source="service",instance="a",endpoint="cp-2"}', values: 1x14 0 1 1 0 0 0 0 1x60}
+      - {series: 'prismesh_upstream_resets_total{reason="without_etcd",instance="a",endpoint="cp-1"}', values: 0x4 2 2 2 4 5 5x60}
+      - {series: 'prismesh_upstream_resets_total{reason="dead",instance="a",endpoint="cp-2"}', values: 0x14 2 2 2 4 5 5x60}
+      - {series: 'prismesh_upstream_resets_total{reason="rebalanced",instance="a",endpoint="cp-3"}', values: 0+1x60}
+      - {series: 'prismesh_upstream_clients_stay{endpoint="cp-1"}', values: 0x11 1 0x60}
+      - {series: 'process_start_time_seconds{job="prismesh"}', values: 0x4 1 1 1 2x60}
+      - {series: 'prismesh_evictions_held{cause="pause"}', values: 1x60}
+    promql_expr_test:
+      - expr: count_over_time(ALERTS{alertstate="firing"}[1h])
+        eval_time: 1h
+        exp_samples: []

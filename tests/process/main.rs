@@ -50,6 +50,7 @@ mod trust {
 mod commands {
     mod cluster_view;
     pub(crate) mod doctor;
+    mod incidents;
     mod messages;
     mod node;
     mod other_users;

@@ -1,6 +1,6 @@
 // Shows /cluster.json (src/admin/cluster.rs). Strings become text nodes, and never HTML.
 
-const REFRESH_MS = 2000, TIMEOUT_MS = 5000, SHOWN_CHANGES = 6;
+const REFRESH_MS = 2000, TIMEOUT_MS = 5000, SHOWN_NAMES = 5;
 
 const $ = selector => document.querySelector(selector);
 
@@ -21,13 +21,13 @@ function bar(className, percent) {
 }
 
 function duration(seconds) {
-  const [, length, unit] = [[120, 1, "s"], [7200, 60, "min"], [172800, 3600, "h"], [Infinity, 86400, "d"]]
+  const [, length, unit] = [[120, 1, "s"], [7140, 60, "min"], [172800, 3600, "h"], [Infinity, 86400, "d"]]
     .find(([limit]) => seconds < limit);
   return `${Math.round(seconds / length)} ${unit}`;
 }
 
 const names = ({ count, names, reported }) =>
-  (reported ? "reported by " : "") + names.join(", ") + (count > names.length ? ` and ${count - names.length} more` : "");
+  (reported ? "reported by " : "") + names.slice(0, SHOWN_NAMES).join(", ") + (count > SHOWN_NAMES ? ` and ${count - SHOWN_NAMES} more` : "");
 
 // The states of one apiserver over the last `span` seconds, from right to left.
 function strip(view, place, span) {
@@ -66,8 +66,8 @@ function show(view) {
       strip(view, place, span),
     ])));
   $("#opinions").replaceChildren(row("th", ["", ...view.apiservers.map(one => one.name)]), ...view.opinions.map(opinion));
-  $("#changes").replaceChildren(...view.changes.slice(0, SHOWN_CHANGES).map(change =>
-    row("td", [duration(change.ago_s) + " ago", make("div", "sign " + change.state, change.text)])));
+  $("#events").replaceChildren(...view.events.map(({ ago_s, kind, text, nodes }) =>
+    row("td", [duration(ago_s) + " ago", make("div", "sign " + ({ ready: "ready", not_ready: "down" }[kind] ?? "note"), text + (nodes.reported ? " *" : ""))])));
   $("main").hidden = false;
 }
 

@@ -78,6 +78,9 @@ impl Backend for FakeBackend {
         compute_for(self.cost);
         Box::pin(async { Ok(ClusterView::default()) })
     }
+    fn events(&self) -> Result<Vec<events::ClusterEvent>, Unavailable> {
+        Ok(Vec::new())
+    }
     fn metrics(&self) -> BoxFuture<'_, Result<Metrics, Unavailable>> {
         compute_for(self.cost);
         Box::pin(async { Ok(some_metrics()) })
@@ -124,6 +127,7 @@ fn a_status() -> Status {
         server_name: "kubernetes".to_owned(),
         started_s_ago: 1.5,
         upstreams: vec![crate::engine::Explanation {
+            clients_stay: false,
             rtt: None,
             lacks_http2: false,
             last_resort: false,
@@ -156,7 +160,11 @@ fn a_status() -> Status {
             keys: Vec::new(),
             signing_keyring: true,
             connections: None,
+            verdict: None,
+            pause_generation: 0,
         }],
+        paused_s: None,
+        pause_generation: 0,
         verdict: crate::protection::verdict::Verdict::default(),
     }
 }
@@ -301,7 +309,7 @@ async fn the_status_is_json_with_the_documented_fields() {
             "reason": "",
             "connections": 2, "preferred": true, "eligible": true,
             "readiness_unknown": false, "lacks_http2": false, "last_resort": false, "unsigned": false, "state_s": 0, "unready_s": 0,
-            "cpu": null})
+            "cpu": null, "clients_stay": false})
     );
     let mut fields: Vec<&str> = value
         .as_object()
@@ -319,6 +327,8 @@ async fn the_status_is_json_with_the_documented_fields() {
         "keys",
         "listen",
         "node",
+        "pause_generation",
+        "paused_s",
         "peers",
         "pods",
         "redirects",

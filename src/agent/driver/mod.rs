@@ -17,19 +17,20 @@ use super::reporting::timeline::Timeline;
 use super::state::learnt::Learnt;
 use crate::config::Config;
 use crate::engine::event::{
-    Configuration, HealthState, History, LeftOut, LocalHealth, Notice, PingEvent, PodOrders,
+    Configuration, HealthState, History, Hold, LeftOut, LocalHealth, Notice, PingEvent, PodOrders,
     ProbeRequest, ResetReason, StayReason,
 };
 use crate::engine::policy::LASTING_FAULT_TIME;
 use crate::engine::{Effect, Endpoint, Event, Explanation, Routing, Source};
 use crate::gossip::crypto::Keyring;
-use crate::gossip::{self, Gossip, News};
+use crate::gossip::{self, Gossip, News, Pause};
 use crate::names::Resolved;
 use crate::protection::verdict::Finding;
 use crate::proxy::Proxy;
 use crate::support::mutex::Mutex;
 use crate::world::{DatagramSocket, Prober, World};
 
+mod actions;
 pub(super) mod endpoints;
 pub(super) mod own_listeners;
 pub(super) mod pings;
@@ -71,6 +72,7 @@ pub(super) struct DriverQueues {
     /// The results of probes and pings.
     pub(super) checks: mpsc::Receiver<Event>,
     pub(super) news: watch::Receiver<News>,
+    pub(super) pause: watch::Receiver<Pause>,
     pub(super) proxy_events: mpsc::Receiver<Event>,
     pub(super) resolved: watch::Receiver<Resolved>,
     pub(super) commands: mpsc::Receiver<Command>,
@@ -89,6 +91,7 @@ pub(super) struct Driver {
     /// Empty while gossip is off or cannot start yet.
     pub(super) gossip: Arc<OnceLock<Gossip>>,
     pub(super) news: watch::Sender<News>,
+    pub(super) pause: watch::Sender<Pause>,
     pub(super) learnt: watch::Sender<Learnt>,
     pub(super) counters: Arc<Counters>,
     pub(super) timeline: Arc<Mutex<Timeline>>,
@@ -110,6 +113,7 @@ impl Driver {
                     self.follow_news();
                     continue;
                 }
+                Ok(()) = self.inputs.pause.changed() => self.follow_pause(),
                 Some(event) = self.inputs.proxy_events.recv() => event,
                 Ok(()) = self.inputs.resolved.changed() => {
                     self.configure_endpoints();
@@ -155,6 +159,9 @@ impl Driver {
                 if let (Some(gossip), Some(keyring)) = (self.gossip.get(), self.config.keyring()) {
                     gossip.set_keyring(keyring);
                 }
+                if let Some(gossip) = self.gossip.get() {
+                    gossip.set_evicts(self.config.evict);
+                }
                 self.configure_endpoints();
                 if !self.config.has_trust_of(&old) {
                     let ca = self.world.prober.ca_fingerprints();
@@ -186,13 +193,27 @@ impl Driver {
                 apiservers: config.apiservers.clone(),
                 advertise: config.gossip.as_ref().and_then(|gossip| gossip.advertise),
                 keyring,
+                pause: self.pause.clone(),
             };
             let gossip = Gossip::start(&self.world, socket, settings, self.news.clone());
             gossip.publish(self.published.clone());
+            gossip.set_evicts(config.evict);
             gossip.add_contacts(&self.learnt.borrow().peers);
             gossip
         });
         self.configure_seeds();
+    }
+
+    fn follow_pause(&mut self) -> Event {
+        let left = self.inputs.pause.borrow_and_update().left(Instant::now());
+        match left {
+            Some(left) => info!(seconds = left.as_secs(), "resets are paused"),
+            None => info!("resets are not paused"),
+        }
+        if let Some(gossip) = self.gossip.get() {
+            gossip.follow_pause();
+        }
+        Event::PausedUntil(self.world.clock.now() + left.unwrap_or_default())
     }
 
     fn follow_news(&mut self) {
@@ -348,6 +369,9 @@ impl Driver {
             }
             Effect::Notice(notice) => {
                 log(&notice, &*self.world.prober);
+                if let Some(gossip) = self.gossip.get() {
+                    actions::record(&notice, &self.config, gossip);
+                }
                 self.timeline.lock().note(self.world.clock.now(), notice);
             }
         }
@@ -433,8 +457,9 @@ fn log(notice: &Notice, prober: &dyn Prober) {
             endpoint,
             reason,
             connections,
-            is_dry_run,
-        } => log_eviction(*endpoint, *reason, *connections, *is_dry_run),
+            held_by,
+        } => log_eviction(*endpoint, *reason, *connections, *held_by),
+        Notice::FellBack { connections } => debug!(connections, "clients use the load balancer"),
         Notice::ClientsStay {
             endpoint,
             reason,
@@ -465,16 +490,15 @@ fn log(notice: &Notice, prober: &dyn Prober) {
     }
 }
 
-fn log_eviction(endpoint: Endpoint, reason: ResetReason, connections: u32, is_dry_run: bool) {
+fn log_eviction(endpoint: Endpoint, reason: ResetReason, connections: u32, held_by: Option<Hold>) {
     // Each restart of a healthy apiserver closes its port.
     let is_routine = reason == ResetReason::ClosedPort;
     let (evidence, reason) = (reason.to_string(), reason.as_str());
-    let action = if is_dry_run {
-        "connections would be evicted, but the setting `evict` is false"
-    } else if is_routine {
-        "ending connections to a closed port"
-    } else {
-        "evicting connections"
+    let action = match held_by {
+        Some(Hold::Setting) => "connections would be evicted, but the setting `evict` is false",
+        Some(Hold::Pause) => "connections would be evicted, but resets are paused",
+        None if is_routine => "ending connections to a closed port",
+        None => "evicting connections",
     };
     // An apiserver that starts looks hung for some seconds, and has no connections yet.
     if connections == 0 {

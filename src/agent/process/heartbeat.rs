@@ -26,6 +26,7 @@ use crate::agent::shared::SharedState;
 use crate::agent::state::files;
 use crate::config::redirect::{HEARTBEAT_PORT, Redirect, STABLE_PORT};
 use crate::config::{Config, HostPort};
+use crate::gossip::ActionKind;
 use crate::names::Resolved;
 use crate::protection::redirect::{
     HEARTBEAT_EXPIRY, HEARTBEAT_INTERVAL, HeartbeatSchedule, RedirectState, Situation,
@@ -87,13 +88,16 @@ impl Heartbeat {
         let marker = shared.config.load().state_dir.join(RUNNING_FILE);
         let read = async || timeout(DISK_TIMEOUT, files::read(&marker)).await;
         let has_crashed =
-            self.is_used.load(Relaxed) && matches!(read().await, Ok(Ok(text)) if !text.is_empty());
+            self.needs_marker(&shared) && matches!(read().await, Ok(Ok(text)) if !text.is_empty());
+        if has_crashed {
+            shared.record(ActionKind::Crashed, 0);
+        }
         let mut marker = Some(marker);
         let mut all: BTreeMap<Redirect, HeartbeatSchedule> = BTreeMap::new();
         loop {
             let config = shared.config.load_full();
             self.is_used.fetch_or(config.redirect.is_some(), Relaxed);
-            if let Some(file) = marker.take_if(|_| config.redirect.is_some()) {
+            if let Some(file) = marker.take_if(|_| self.needs_marker(&shared)) {
                 // Write the file that tells the next agent process of a crash; a clean shutdown
                 // empties it. Write in the background: after a restart, a slow disk could otherwise
                 // delay the first heartbeat until the redirect expires.
@@ -127,10 +131,15 @@ impl Heartbeat {
         }
     }
 
+    /// A crash delays the redirect, and is reported by gossip.
+    fn needs_marker(&self, shared: &SharedState) -> bool {
+        self.is_used.load(Relaxed) || shared.config.load().gossip.is_some()
+    }
+
     /// Clears the crash marker file, so that the next agent process knows that this one exited
     /// cleanly.
     pub(super) async fn note_orderly_end(&self, shared: &SharedState) {
-        if self.is_used.load(Relaxed) {
+        if self.needs_marker(shared) {
             let file = shared.config.load().state_dir.join(RUNNING_FILE);
             // Ignore errors: `store` logs them itself.
             let _ = timeout(DISK_TIMEOUT, shared.store.write(&file, &[])).await;
@@ -173,6 +182,7 @@ impl Heartbeat {
                 info!("the redirect of {address} has ended, because this node has that address");
             } else {
                 shared.conditions.lock().redirect_expiries += 1;
+                shared.record(ActionKind::RedirectExpired, 0);
                 warn!(
                     "the redirect of {address} has expired: no heartbeat arrived for {HEARTBEAT_EXPIRY:?}"
                 );

@@ -1,6 +1,6 @@
 //! The agent's end of the Unix socket that the root service and privileged commands connect to.
 //!
-//! A command requests the status, and gets one response. The root service stays connected, and each
+//! A command requests the status or a pause, and gets one response. The root service stays connected, and each
 //! side sends a report on connecting and after each change. Reports carry the full state, so
 //! reconnecting is enough to resynchronise after either side restarts. On a control-plane node, the root
 //! service also sends a sample of the apiserver's CPU each second.
@@ -21,6 +21,8 @@ use crate::agent::reporting::root_problems::{RootReport, has_root_service};
 use crate::agent::shared::SharedState;
 use crate::config::HostPort;
 use crate::engine::event::{CpuSample, PodOrders};
+use crate::gossip::ActionKind;
+use crate::protection::verdict::{Finding, Level};
 use crate::world::ANSWER_TIMEOUT;
 use crate::world::real::{Link, uptime};
 
@@ -42,6 +44,10 @@ pub(crate) enum Request {
     Report(Box<RootReport>),
     /// Sent only to an agent that [takes them](AgentReport::takes_cpu_samples).
     CpuSample(CpuSample),
+    /// Zero seconds end a pause. The answer is a `Result` with the reason for a refusal.
+    Pause {
+        seconds: u32,
+    },
 }
 
 /// The agent's message to the root service, which treats it as untrusted input.
@@ -55,9 +61,12 @@ pub(crate) struct AgentReport {
     /// An apiserver has answered its last probe with 401 or 403.
     pub(crate) is_probe_refused: bool,
     pub(crate) takes_cpu_samples: bool,
+    /// The [`uptime`] until which no working connection may be reset.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) paused_until: Option<Duration>,
 }
 
-/// Listens on the Unix socket if the configuration needs the root service. While not listening,
+/// Listens on the Unix socket if the node has a root service, or can order a pause. While not listening,
 /// tries again periodically and after each configuration reload.
 pub(super) async fn run(
     shared: Arc<SharedState>,
@@ -67,20 +76,23 @@ pub(super) async fn run(
     let mut connections = JoinSet::new();
     loop {
         let config = shared.config.load_full();
-        if has_root_service(&config) {
+        if has_root_service(&config) || config.is_control_plane() && config.gossip.is_some() {
             let Err(error) = listen(&shared, &orders, &mut connections).await;
+            let (level, caller) = match has_root_service(&config) {
+                true => (Level::Degraded, "the root service"),
+                false => (Level::Protected, "`prismesh pause`"),
+            };
             let path = Link::path(&config.state_dir);
-            let problem = format!(
-                "cannot listen for the root service at {}: {error}",
-                path.display()
-            );
-            let before = shared
+            let reason = format!("cannot listen for {caller} at {}: {error}", path.display());
+            let problem = Finding::new(level, &reason, "check the disk and the directory's owner");
+            if shared
                 .conditions
                 .lock()
                 .socket_problem
-                .replace(problem.clone());
-            if before.is_none() {
-                warn!("{problem}");
+                .replace(problem)
+                .is_none()
+            {
+                warn!("{reason}");
             }
         }
         let retry = shared.world.clock.next_tick(LISTEN_RETRY_DELAY);
@@ -120,10 +132,14 @@ async fn serve(
     shared: Arc<SharedState>,
     orders: watch::Receiver<PodOrders>,
 ) -> io::Result<()> {
-    let Request::Report(report) = timeout(ANSWER_TIMEOUT, link.receive()).await?? else {
-        return link
-            .send(&shared.status().await.map_err(io::Error::other)?)
-            .await;
+    let report = match timeout(ANSWER_TIMEOUT, link.receive()).await?? {
+        Request::Report(report) => report,
+        Request::Pause { seconds } => return link.send(&shared.pause_for(seconds)).await,
+        _ => {
+            return link
+                .send(&shared.status().await.map_err(io::Error::other)?)
+                .await;
+        }
     };
     shared.conditions.lock().root_links += 1;
     store(&shared, *report);
@@ -142,12 +158,15 @@ async fn exchange_reports(
 ) -> io::Result<Infallible> {
     let add_cpu_sample = shared.cpu_sink();
     let mut refusals = shared.is_probe_refused.subscribe();
+    let mut pause = shared.pause.subscribe();
     loop {
+        let paused_for = pause.borrow_and_update().left(Instant::now());
         let own = AgentReport {
             sent: uptime(),
             orders: orders.borrow_and_update().clone(),
             is_probe_refused: *refusals.borrow_and_update(),
             takes_cpu_samples: true,
+            paused_until: paused_for.and_then(|left| Some(uptime()? + left)),
         };
         link.send(&own).await?;
         let repetition = Instant::now() + ORDER_REPEAT_INTERVAL;
@@ -161,10 +180,11 @@ async fn exchange_reports(
                 request = link.receive() => match request? {
                     Request::Report(report) => store(shared, *report),
                     Request::CpuSample(sample) => add_cpu_sample(sample),
-                    Request::Status => return Err(io::ErrorKind::InvalidData.into()),
+                    Request::Status | Request::Pause { .. } => return Err(io::ErrorKind::InvalidData.into()),
                 },
                 Ok(()) = orders.changed() => break,
                 Ok(()) = refusals.changed() => break,
+                Ok(()) = pause.changed() => break,
                 () = sleep_until(repetition), if has_orders => break,
             }
         }
@@ -172,6 +192,28 @@ async fn exchange_reports(
 }
 
 fn store(shared: &SharedState, report: RootReport) {
-    shared.conditions.lock().root = report;
+    let resets = report.resets();
+    let before = std::mem::replace(&mut shared.conditions.lock().root, report);
     shared.verdict_wanted.notify_one();
+    // The first report counts what an earlier agent has recorded.
+    let Some(gossip) = shared
+        .gossip
+        .get()
+        .filter(|_| before != RootReport::default())
+    else {
+        return;
+    };
+    let kinds = [
+        Some(ActionKind::ResetBypassing),
+        Some(ActionKind::ResetLost),
+        None,
+    ];
+    for (place, kind) in kinds.into_iter().enumerate() {
+        let count = resets[place].saturating_sub(before.resets()[place]);
+        match (u32::try_from(count).unwrap_or(u32::MAX), kind) {
+            (0, _) => {}
+            (count, Some(kind)) => gossip.record(kind.into(), count),
+            (count, None) => gossip.record_in_pods(count),
+        }
+    }
 }

@@ -3,8 +3,11 @@
 
 use std::net::IpAddr;
 
+use tokio::time::Instant;
+
 use super::cluster_view;
-use crate::admin::cluster::ClusterView;
+use crate::admin::cluster::{ClusterFinding, ClusterView};
+use crate::admin::events::ClusterEvent;
 use crate::admin::status::{PeerStatus, Status};
 use crate::admin::{self, Unavailable};
 use crate::agent::driver::Command;
@@ -16,10 +19,34 @@ use crate::gossip::Gossip;
 use crate::protection::verdict::Level;
 use crate::support::metrics::Metrics;
 use crate::support::panics;
+use crate::support::text::duration;
 use crate::world::BoxFuture;
 use crate::world::real::ProcessStats;
 
+/// As many as the page shows.
+const EVENTS_IN_VIEW: usize = 8;
+
 impl SharedState {
+    /// Only a control-plane node hears all nodes.
+    fn gossip_with_all_nodes(&self) -> Result<&Gossip, Unavailable> {
+        let gossip = self.gossip.get().ok_or(Unavailable::NoGossip)?;
+        if !self.config.load().is_control_plane() {
+            let names = self.keys_and_peers().1.into_iter().map(|peer| peer.name);
+            return Err(Unavailable::NotControlPlane(names.collect()));
+        }
+        Ok(gossip)
+    }
+
+    fn last_events(&self, count: usize) -> Result<Vec<ClusterEvent>, Unavailable> {
+        let wall = self.world.wall.now();
+        Ok(self.gossip_with_all_nodes()?.journal(|entries| {
+            let last = &entries[entries.len().saturating_sub(count)..];
+            last.iter()
+                .map(|entry| ClusterEvent::of(entry, wall))
+                .collect()
+        }))
+    }
+
     /// Returns the ids of this node's gossip keys, and the list of peers. Peers are sorted by role
     /// (control plane first), then by name.
     fn keys_and_peers(&self) -> (Vec<String>, Vec<PeerStatus>) {
@@ -116,18 +143,15 @@ impl admin::Backend for SharedState {
                 redirects: self.conditions.lock().redirects.clone(),
                 pods,
                 verdict,
+                paused_s: self.paused_for().map(|left| left.as_secs_f64()),
+                pause_generation: self.pause.borrow().order(Instant::now()).generation,
             })
         })
     }
 
     fn cluster(&self) -> BoxFuture<'_, Result<ClusterView, Unavailable>> {
         Box::pin(async {
-            let gossip = self.gossip.get().ok_or(Unavailable::NoGossip)?;
-            let config = self.config.load_full();
-            if !config.is_control_plane() {
-                let names = self.keys_and_peers().1.into_iter().map(|peer| peer.name);
-                return Err(Unavailable::NotControlPlane(names.collect()));
-            }
+            let (gossip, config) = (self.gossip_with_all_nodes()?, self.config.load_full());
             let engine = self.engine_status().await?;
             let verdict = self.verdict(&engine);
             gossip.set_verdict(verdict.level);
@@ -139,11 +163,25 @@ impl admin::Backend for SharedState {
             // reason, which often applies to other nodes too.
             if verdict.level != Level::Protected {
                 let text = format!("{} is {}", config.node, verdict.headline());
-                view.findings
-                    .push(admin::cluster::ClusterFinding::problem(text));
+                view.findings.push(ClusterFinding::problem(text));
             }
+            if let Some(left) = self.paused_for() {
+                let left = duration(left.as_secs_f64());
+                let text =
+                    format!("Resets are paused for {left} more; `prismesh resume` ends that");
+                view.findings.insert(0, ClusterFinding::note(text));
+            }
+            view.events = self.last_events(EVENTS_IN_VIEW)?;
+            view.events.reverse();
+            view.events
+                .iter_mut()
+                .for_each(|event| event.nodes.summarise());
             Ok(view.judged())
         })
+    }
+
+    fn events(&self) -> Result<Vec<ClusterEvent>, Unavailable> {
+        self.last_events(usize::MAX)
     }
 
     fn metrics(&self) -> BoxFuture<'_, Result<Metrics, Unavailable>> {

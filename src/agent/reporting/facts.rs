@@ -122,6 +122,8 @@ impl SharedState {
             pods_using_load_balancer: pods.map_or(&[], |pods| &pods.using_load_balancer),
             without_gossip: no_keys.or(isolation),
             is_gossip_off: config.gossip.is_none(),
+            holds_evictions: !config.evict,
+            paused_for: self.paused_for(),
         });
 
         if verdict.level == Level::Unprotected {

@@ -71,6 +71,17 @@ impl SharedState {
             help,
             u64::from(engine.cluster_size),
         );
+        let holds = [
+            ("pause", self.paused_for().is_some()),
+            ("setting", !self.config.load().evict),
+        ];
+        metrics.add(
+            Kind::Gauge,
+            "prismesh_evictions_held",
+            "1 for each thing that keeps the node from evicting connections",
+            ["cause"],
+            holds.map(|(cause, holds)| ([cause.to_owned()], holds)),
+        );
         let conditions = self.conditions.lock();
         let help = "1 if no CA is in force, so that apiservers cannot be verified";
         metrics.gauge("prismesh_ca_missing", help, self.config.load().ca.is_none());
@@ -151,8 +162,14 @@ fn add_upstream_gauges(metrics: &mut Metrics, upstreams: &[Explanation], proxy: 
     let counts = |upstream: &Explanation| proxy.upstreams.get(&upstream.endpoint).unwrap_or(&none);
 
     let help = "1 for the endpoint's health state, 0 for the other states";
-    let states = series_of(upstreams, |upstream| {
-        HEALTH_STATES.map(|state| (state.as_str(), upstream.state == state))
+    let states = upstreams.iter().flat_map(|upstream| {
+        HEALTH_STATES.map(|state| {
+            let [endpoint, source] = labels(upstream);
+            (
+                [endpoint, source, state.as_str().to_owned()],
+                upstream.state == state,
+            )
+        })
     });
     metrics.add(
         Kind::Gauge,
@@ -199,6 +216,15 @@ fn add_upstream_gauges(metrics: &mut Metrics, upstreams: &[Explanation], proxy: 
         LABELS,
         cpu(|cores| cores.spare),
     );
+    metrics.add(
+        Kind::Gauge,
+        "prismesh_upstream_clients_stay",
+        "1 if the apiserver is slow, and its clients have nowhere better to go",
+        ["endpoint"],
+        upstreams
+            .iter()
+            .map(|upstream| ([upstream.endpoint.to_string()], upstream.clients_stay)),
+    );
 }
 
 fn add_upstream_counters(
@@ -222,17 +248,20 @@ fn add_upstream_counters(
         Kind::Counter,
         "prismesh_upstream_dials_total",
         "Connection attempts for clients",
-        ["endpoint", "source", "outcome"],
+        ["endpoint", "outcome"],
         dials,
     );
-    let probes = upstreams
-        .iter()
-        .map(|explanation| (labels(explanation), counters.probes(explanation.endpoint)));
+    let probes = upstreams.iter().map(|explanation| {
+        (
+            [explanation.endpoint.to_string()],
+            counters.probes(explanation.endpoint),
+        )
+    });
     metrics.add(
         Kind::Counter,
         "prismesh_upstream_probes_total",
         "Finished health checks",
-        LABELS,
+        ["endpoint"],
         probes,
     );
     let bytes = series_of(upstreams, |upstream| {
@@ -245,7 +274,7 @@ fn add_upstream_counters(
         Kind::Counter,
         "prismesh_upstream_bytes_total",
         "Bytes forwarded",
-        ["endpoint", "source", "direction"],
+        ["endpoint", "direction"],
         bytes,
     );
     let resets = series_of(upstreams, |upstream| {
@@ -261,7 +290,7 @@ fn add_upstream_counters(
         Kind::Counter,
         "prismesh_upstream_resets_total",
         help,
-        ["endpoint", "source", "reason"],
+        ["endpoint", "reason"],
         resets,
     );
 }
@@ -278,17 +307,15 @@ fn labels(upstream: &Explanation) -> [String; 2] {
     ]
 }
 
-/// Builds series with the labels `endpoint`, `source` and a third label. `values` returns an
-/// upstream's samples as (value of the third label, metric value).
+/// Builds the series of a counter, with the label `endpoint` and a second one, whose values `values` returns.
+/// A counter has no label `source`, because a change of that would begin a new series, and lose counts.
 fn series_of<'a, V, S: IntoIterator<Item = (&'static str, V)>>(
     upstreams: &'a [Explanation],
     values: impl Fn(&'a Explanation) -> S,
-) -> impl Iterator<Item = ([String; 3], V)> {
+) -> impl Iterator<Item = ([String; 2], V)> {
     upstreams.iter().flat_map(move |upstream| {
-        let [endpoint, source] = labels(upstream);
-        values(upstream).into_iter().map(move |(label, value)| {
-            ([endpoint.clone(), source.clone(), label.to_owned()], value)
-        })
+        let series = values(upstream).into_iter();
+        series.map(|(label, value)| ([upstream.endpoint.to_string(), label.to_owned()], value))
     })
 }
 
@@ -566,17 +593,18 @@ pub(crate) mod tests {
         add_upstream_counters(&mut metrics, &upstreams, &proxy, &counters);
         let text = metrics.into_text().unwrap();
         for (metric, labels, value) in [
-            ("connections", "", "0"),
+            ("connections", ",source=\"static\"", "0"),
+            ("probes_total", "", "0"),
+            ("resets_total", ",reason=\"dead\"", "0"),
             ("dials_total", ",outcome=\"connected\"", "7"),
             ("dials_total", ",outcome=\"refused\"", "0"),
             ("bytes_total", ",direction=\"to_client\"", "12"),
-            ("round_trip_seconds", "", "0.0004"),
-            ("state", ",state=\"not-ready\"", "1"),
-            ("state", ",state=\"ready\"", "0"),
+            ("round_trip_seconds", ",source=\"static\"", "0.0004"),
+            ("state", ",source=\"static\",state=\"not-ready\"", "1"),
+            ("state", ",source=\"static\",state=\"ready\"", "0"),
         ] {
-            let line = format!(
-                "prismesh_upstream_{metric}{{endpoint=\"10.0.0.1:6443\",source=\"static\"{labels}}} {value}"
-            );
+            let line =
+                format!("prismesh_upstream_{metric}{{endpoint=\"10.0.0.1:6443\"{labels}}} {value}");
             assert!(
                 text.lines().any(|found| found == line),
                 "{line} is missing in\n{text}"

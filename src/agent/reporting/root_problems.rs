@@ -25,6 +25,9 @@ pub(crate) struct RootReport {
     /// The machine's [`uptime`] at which the first of the steered pods' rules expires.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) steering_ends: Option<Duration>,
+    /// The root service's version. The first release does not tell it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) version: Option<String>,
 }
 
 /// Counts of the connection resets and redirect repairs made since the root service started.
@@ -98,6 +101,26 @@ impl PathCheck {
 }
 
 impl RootReport {
+    /// The connections that were reset as bypassing, as lost, and in pods.
+    pub(crate) fn resets(&self) -> [u64; 3] {
+        let in_pods = self.pods.as_ref().map_or(0, |pods| pods.resets);
+        [self.counts.bypass_resets, self.counts.lost_resets, in_pods]
+    }
+
+    /// A root service of another version may not understand the agent's orders.
+    pub(crate) fn check_version(&self) -> Option<Finding> {
+        let (own, other) = (env!("CARGO_PKG_VERSION"), self.version.as_deref());
+        (*self != RootReport::default() && other != Some(own)).then(|| {
+            Finding::degraded(
+                format!(
+                    "the agent is version {own}, but the root service is {}",
+                    other.unwrap_or("older")
+                ),
+                "run `systemctl restart prismesh-root prismesh`",
+            )
+        })
+    }
+
     /// The counts of pods. Rules that a stalled root service may not have renewed do not count.
     pub(crate) fn current_pods(&self) -> Option<PodStatus> {
         let mut pods = self.pods.clone()?;
@@ -139,4 +162,33 @@ fn subject(config: &Config) -> String {
     words.extend(config.redirect.as_ref().map(ToString::to_string));
     words.extend(config.steer_pods.map(|pods| format!("pods={pods}")));
     words.join(" ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_root_service_of_another_version_is_named() {
+        let finding = |version: Option<&str>| {
+            let report = RootReport {
+                version: version.map(str::to_owned),
+                pods: Some(PodStatus::default()),
+                ..RootReport::default()
+            };
+            report.check_version().map(|finding| finding.reason)
+        };
+        assert!(
+            finding(None)
+                .unwrap()
+                .ends_with("the root service is older")
+        );
+        assert!(
+            finding(Some("9.9"))
+                .unwrap()
+                .ends_with("the root service is 9.9")
+        );
+        assert_eq!(finding(Some(env!("CARGO_PKG_VERSION"))), None);
+        assert_eq!(RootReport::default().check_version(), None);
+    }
 }

@@ -10,6 +10,8 @@ use crate::world::{Store, real};
 pub(crate) const NAMES: &str = "names";
 /// The file that caches the apiserver and peer addresses learnt from gossip.
 pub(crate) const LEARNT: &str = "learnt.json";
+/// The file with the newest order to pause.
+pub(crate) const PAUSE: &str = "pause.json";
 
 /// Reads a file in the state directory. Fails if another user could have written it.
 pub(crate) async fn read(path: &Path) -> io::Result<Vec<u8>> {

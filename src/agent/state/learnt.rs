@@ -152,7 +152,7 @@ fn is_about_file(error: &io::Error) -> bool {
 }
 
 /// Reads the file. Fails if its owner or mode would let another user write it.
-async fn read(store: &dyn Store, path: &Path) -> io::Result<Vec<u8>> {
+pub(super) async fn read(store: &dyn Store, path: &Path) -> io::Result<Vec<u8>> {
     access::state_file(path, &store.access(path).await?, store.user())
         .map_err(|invalid| io::Error::other(invalid.problem))?;
     store.read(path, MAX_FILE_BYTES).await

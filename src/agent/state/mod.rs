@@ -2,4 +2,5 @@
 
 pub(super) mod files;
 pub(super) mod learnt;
+pub(super) mod pause;
 pub(super) mod retrying_store;

@@ -49,6 +49,11 @@ fn check_query(query: &str, families: &[Family]) {
         .expect(query);
     let mut known = BTreeSet::from([
         "avg",
+        "avg_over_time",
+        "bool",
+        "changes",
+        "count_over_time",
+        "prismesh",
         "by",
         "cluster",
         "group_left",

@@ -47,7 +47,7 @@ fn with_evictions_off_they_are_logged_and_new_connections_fail_over() {
         matches!(
             effect,
             Effect::Notice(Notice::EvictionBegan {
-                is_dry_run: true,
+                held_by: Some(Hold::Setting),
                 ..
             })
         )

@@ -10,6 +10,7 @@ mod baseline;
 mod endpoints;
 mod evictions;
 mod overload;
+mod pause;
 mod readiness;
 mod rebalancing;
 mod reports;

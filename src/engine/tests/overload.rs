@@ -96,6 +96,7 @@ fn nodes_leave_an_overloaded_apiserver_in_turn() {
 fn without_room_or_figures_clients_stay_and_the_log_says_why_once() {
     for (figures, reason) in [
         ([FULL; 3], StayReason::NoRoom),
+        ([Some([480, 1_000, 0]), FULL, FULL], StayReason::NoRoom),
         ([None, FULL, FULL], StayReason::NoRoom),
         ([FULL, None, None], StayReason::NoFigures),
         ([None; 3], StayReason::NoFigures),
@@ -105,6 +106,7 @@ fn without_room_or_figures_clients_stay_and_the_log_says_why_once() {
         play(&mut node, figures, 120);
         assert_eq!((node.first_eviction(), stays(&node)), (None, vec![reason]));
         assert!(node.engine.pod_orders.evicted.is_empty());
+        assert!(node.explanation(1).clients_stay && !node.explanation(2).clients_stay);
     }
 }
 
@@ -295,7 +297,8 @@ fn a_backlog_explains_its_symptoms_for_as_long_as_it_lasts() {
         let mut node = node_with(1, [FULL; 3]);
         node.set(1, LATE);
         node.announce(1, state);
-        for server in [LATE, Server::Hung, LATE] {
+        let delayed = Server::Slow(Duration::from_millis(300));
+        for server in [LATE, Server::Hung, delayed, LATE] {
             node.set(1, server);
             play(&mut node, [FULL; 3], 8);
             node.set(1, LATE);

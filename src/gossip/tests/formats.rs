@@ -10,6 +10,8 @@ use crate::config::keyring::MAX_KEYS;
 use crate::engine::event::{Cpu, HealthState, Observation, Role};
 use crate::engine::policy::{MAX_ENDPOINTS_PER_MEMBER, MAX_OBSERVATIONS, MAX_REASON_BYTES};
 use crate::engine::{Endpoint, EndpointTag};
+use crate::gossip::Record;
+use crate::gossip::actions::{Action, ActionKind, MAX_ACTIONS, Subject};
 use crate::gossip::cookies::Header;
 use crate::gossip::crypto::{Cipher, Kind, Opened};
 use crate::gossip::membership;
@@ -70,7 +72,7 @@ fn released_datagrams_have_the_same_meaning_in_both_directions() {
         let body = |place: usize| Header::split(&datagrams[place].plaintext).unwrap().1;
 
         let report: Report = decode_both_ways(body(0));
-        let shortened = crate::gossip::message::encode_report(&report);
+        let shortened = crate::gossip::message::encode_short(&report);
         assert!(shortened.len() < body(0).len() && body(0).starts_with(&shortened));
         assert_eq!(decode(&shortened).as_ref(), Some(&report));
         let record = report.record;
@@ -119,8 +121,8 @@ fn missing_fields_new_fields_and_unknown_states_reject_no_record() {
 }
 
 #[test]
-fn the_largest_update_is_valid_and_fits_into_a_datagram() {
-    const ROOM_FOR_NEW_FIELDS: usize = 32;
+fn the_largest_messages_are_valid_and_fit_into_a_datagram() {
+    const ROOM_FOR_NEW_FIELDS: usize = 15;
     let address: SocketAddr = "[fd00::1]:65535".parse().unwrap();
     let observation = Observation {
         endpoint: EndpointTag(1),
@@ -144,6 +146,11 @@ fn the_largest_update_is_valid_and_fits_into_a_datagram() {
         limit: u32::MAX,
         serial: u8::MAX,
     });
+    record.pause = crate::gossip::PauseOrder {
+        generation: u32::MAX,
+        lasts_s: u32::MAX,
+        age_s: u32::MAX,
+    };
     record.reason = "r".repeat(MAX_REASON_BYTES);
     record.keys = keyring.key_ids().repeat(MAX_KEYS);
     record.observations = vec![observation; MAX_OBSERVATIONS];
@@ -155,6 +162,38 @@ fn the_largest_update_is_valid_and_fits_into_a_datagram() {
     let cipher = Cipher::new(&keyring, CLUSTER);
     let longer = [encode(&update), vec![0; ROOM_FOR_NEW_FIELDS]].concat();
     assert!(cipher.seal(None, Kind::Update, &longer).is_ok());
+
+    let subject = Subject {
+        endpoint: Some(address.into()),
+        ..ActionKind::Evicted.into()
+    };
+    let action = Action {
+        number: u32::MAX,
+        age_s: u32::MAX,
+        subject,
+        connections: u32::MAX,
+        in_pods: u32::MAX,
+    };
+    let record = Record {
+        actions: vec![action; MAX_ACTIONS],
+        ..update.record.unsigned_part()
+    };
+    let report = Report {
+        record,
+        ..Report::default()
+    };
+    let decoded: Report = decode(&encode(&report)).unwrap();
+    assert_eq!(decoded.record.actions, report.record.actions);
+    // The header against replays needs less than 100 bytes.
+    assert!(
+        cipher
+            .seal(
+                None,
+                Kind::Report,
+                &[encode(&report), vec![0; 100]].concat()
+            )
+            .is_ok()
+    );
 }
 
 #[tokio::test(crate = "lab::virtual_time")]

@@ -2,8 +2,10 @@
 
 mod attacks;
 mod discovery;
+mod events;
 mod figures;
 mod formats;
+mod pauses;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::ready;
@@ -15,7 +17,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
-use super::{Gossip, GossipSettings, Keyring, News};
+use super::{Gossip, GossipSettings, Keyring, News, Pause};
 use crate::engine::event::{ApiserverState, LocalHealth};
 use crate::support::mutex::Mutex;
 use crate::world::testing::Unused;
@@ -126,6 +128,7 @@ impl Lan {
             name: format!("node-{host}"),
             apiservers: Vec::from_iter(is_control_plane.then_some(apiserver)),
             advertise: None,
+            pause: watch::Sender::default(),
             keyring: match is_control_plane {
                 true => self.keyring.clone(),
                 false => self.verify_only_keyring(),
@@ -164,9 +167,14 @@ impl Lan {
             clock: Clock::start(),
         };
         let (sender, news) = watch::channel(News::default());
+        let pause = settings.pause.clone();
         let gossip = Gossip::start(&world, Arc::new(self.bind(at(host))), settings, sender);
         gossip.set_seeds((!seeds.is_empty()).then(|| seeds.iter().copied().map(at).collect()));
-        Node { gossip, news }
+        Node {
+            gossip,
+            news,
+            pause,
+        }
     }
 }
 
@@ -217,9 +225,15 @@ impl DatagramSocket for LanSocket {
 struct Node {
     gossip: Gossip,
     news: watch::Receiver<News>,
+    pause: watch::Sender<Pause>,
 }
 
 impl Node {
+    fn events(&self) -> Vec<String> {
+        self.gossip
+            .journal(|entries| entries.iter().map(ToString::to_string).collect())
+    }
+
     fn set_status(&self, status: ApiserverState) {
         self.gossip.publish(LocalHealth {
             reason: String::new(),

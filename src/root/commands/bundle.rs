@@ -74,6 +74,7 @@ async fn collect(sources: Sources) -> String {
                 .map_err(Failure::from),
         ),
         ("status", page("/status").await),
+        ("events", page("/events.json").await),
         ("metrics", page("/metrics").await),
         ("rules", redirect::describe().map_err(Failure::from)),
         ("log", journal("--unit=prismesh.service").await),

@@ -9,6 +9,7 @@ pub(crate) mod drill;
 pub(crate) mod enrolment;
 mod interruption;
 pub(crate) mod key;
+pub(crate) mod pause;
 
 /// How often a command polls while it waits for a result.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -67,7 +67,8 @@ impl Sweeper {
 
     /// Resets connections that bypass the agent, or that were redirected and no longer reach it.
     /// `redirects` maps each redirected address to the agent's listener. `path_works` says whether
-    /// the root service's test connection through the agent has succeeded.
+    /// the root service's test connection through the agent has succeeded. While `is_paused`, only lost
+    /// connections are reset.
     ///
     /// # Errors
     /// A [`Finding`] with the Unix users whose connections bypass the agent, or an error from the
@@ -76,6 +77,7 @@ impl Sweeper {
         &mut self,
         redirects: &BTreeMap<SocketAddr, SocketAddr>,
         path_works: bool,
+        is_paused: bool,
     ) -> Result<()> {
         self.sweeps
             .retain(|address, _| redirects.contains_key(address));
@@ -92,6 +94,7 @@ impl Sweeper {
         let (now, mut needs_scan) = (Moment::START + self.started.elapsed(), is_restored);
         for &address in redirects.keys() {
             let sweep = self.sweeps.entry(address).or_default();
+            sweep.is_paused = is_paused;
             needs_scan |= sweep.needs_scan(now, phase_of(address, path_works)?);
         }
         if needs_scan {
@@ -297,7 +300,11 @@ fn judge(sweep: &Sweep, scan: &Scan, orders: &Orders) -> Option<Finding> {
             &orders.waiting,
             Level::Protected,
             "still bypass the agent",
-            "wait: they are reset when the redirect has lasted 30 s, or when the load balancer fails",
+            if sweep.is_paused {
+                "they are reset after the pause"
+            } else {
+                "wait: they are reset when the redirect has lasted 30 s, or when the load balancer fails"
+            },
         )
     }
 }

@@ -30,13 +30,14 @@ use super::node::user::{Account, check_is_root};
 use super::problems::{Problems, Topic};
 use super::redirect::{Loader, RulesChange, Sweeper};
 use super::{control_plane, pods, redirect};
+use crate::agent::process::root_link::AgentReport;
 use crate::config::{Config, LogFormat, OPERATOR_FILE};
 use crate::log;
 use crate::names::{Names, SystemResolver};
 use crate::protection::verdict::Finding;
 use crate::report::output::Failure;
 use crate::report::user::check_is_uncommon;
-use crate::world::real::runtime;
+use crate::world::real::{runtime, uptime};
 
 mod agent_link;
 mod apiserver_cpu;
@@ -101,7 +102,7 @@ impl Service {
         let redirected = tokio::sync::watch::Sender::default();
         let samples = tokio::sync::watch::Sender::default();
         tokio::select! {
-            never = keep_reconciling(agent, &problems, &reloaded, &redirected) => match never {},
+            never = keep_reconciling(agent, &problems, &reloaded, &redirected, agent_report.subscribe()) => match never {},
             never = follow_api(agent, &problems, reloads.clone()) => match never {},
             never = path_check::run(agent, &problems, reloads.clone()) => match never {},
             never = agent_link::run(agent, &problems, reloads.clone(), &samples, &agent_report) => match never {},
@@ -197,6 +198,7 @@ async fn keep_reconciling(
     problems: &Problems,
     reloaded: &tokio::sync::watch::Sender<Option<Config>>,
     redirected: &tokio::sync::watch::Sender<Vec<SocketAddr>>,
+    agent_report: tokio::sync::watch::Receiver<AgentReport>,
 ) -> Infallible {
     chart::wait_for_first_read().await;
     let load_balancer = tokio::sync::watch::Sender::new(Vec::new());
@@ -262,7 +264,8 @@ async fn keep_reconciling(
             };
             problems.update(Topic::User, &user);
         }
-        let swept = sweeper.sweep(loader.host_redirects(), problems.path_works());
+        let is_paused = agent_report.borrow().paused_until > uptime();
+        let swept = sweeper.sweep(loader.host_redirects(), problems.path_works(), is_paused);
         problems.update(Topic::Connections, &swept.await);
         problems.set_counts(sweeper.counts());
 

@@ -187,6 +187,10 @@ rotation() {
     lacks "$old" keys_of cp-1
     within 30 all_have_keys "$(keys_of cp-1)"
     each "$protected" is_protected
+
+    step "A pause begins without the API, and ends through it"
+    prints 'paused for 2 h' output_of cp-1 incidents#without-the-api
+    prints 'Resets are resumed' output_of cp-1 incidents#with-the-chart
 }
 
 uninstall() {

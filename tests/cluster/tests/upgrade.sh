@@ -91,6 +91,27 @@ rotate_on() {
     within 60 prints '^4$' peers_with_own_keys "$1"
 }
 
+events() { output_of cp-1 incidents#see-what-happened | tr -s '[:space:]' ' '; }
+
+pause_and_events() {
+    local before
+    follow cp-1 incidents#stop-all-resets
+    choose_victim "During a pause, which outlasts a restart of the agents, a hang of 9 s resets nothing"
+    each "$workers" expose_leader
+    each "$protected" on systemctl restart prismesh
+    each "$protected" is_protected
+    before=$(count_events connected $workers)
+    on "$victim" 'pkill -STOP -x kube-apiserver; sleep 9; pkill -CONT -x kube-apiserver'
+    within 30 prints "of 5 nodes stayed on $victim \(dead\), because of the pause" events
+    [[ $(count_events connected $workers) == "$before" ]]
+    prints 'Resets are paused' on cp-3 prismesh status --cluster
+    follow cp-2 incidents#end-a-pause
+    recover
+    hang
+    within 30 prints "resumed.* of 5 nodes left $victim \(dead\): .* in pods" events
+    output_of cp-1 incidents#see-what-happened
+}
+
 create_cluster "$workers"
 start_add_ons "$protected"
 step "Install the last release, and enable it with --pods"
@@ -108,8 +129,13 @@ rotate_on cp-1
 rotate_on cp-2
 hang
 etcd-stopped
+step "A pause names the nodes of the release, which cannot obey it"
+fails_with 'not confirmed: cp-2, cp-3, worker-2' output_of cp-1 incidents#stop-all-resets
+prints 'resets are paused' on worker-1 prismesh status
+fails_with 'not confirmed' output_of cp-1 incidents#end-a-pause
 
 for node in worker-2 cp-2 cp-3; do change $node new; done
+pause_and_events
 step "enable finds the same choices in the release's files"
 for node in cp-2 worker-2; do prints '^unchanged: ' on $node prismesh enable; done
 

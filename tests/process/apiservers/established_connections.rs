@@ -279,7 +279,7 @@ async fn lost_etcd_resets_the_connections_that_offer_http_2_and_no_others() -> R
     let end = timeout(allowed(secs(8)), http2.read_to_end(&mut Vec::new())).await;
     ensure!(matches!(end, Ok(Err(_))), "{end:?}\n{}", agent.log());
     let series = format!(
-        "prismesh_upstream_resets_total{{endpoint=\"{}\",source=\"local\",reason=\"without_etcd\"}}",
+        "prismesh_upstream_resets_total{{endpoint=\"{}\",reason=\"without_etcd\"}}",
         env.endpoint(11)
     );
     agent

@@ -34,11 +34,13 @@ fn report(age: f64) -> Result<Value> {
     let seconds: f64 = uptime.split(' ').next().context("no uptime")?.parse()?;
     let counts =
         json!({"bypass_resets": 0, "lost_resets": 0, "rule_repairs": 0, "conntrack_repairs": 0});
-    Ok(json!({"findings": [], "counts": counts, "check": {
-        "at": Duration::from_secs_f64(seconds - age),
-        "subject": "judged",
-        "paths": {"host": [], "pods": []},
-    }}))
+    Ok(
+        json!({"version": env!("CARGO_PKG_VERSION"), "findings": [], "counts": counts, "check": {
+            "at": Duration::from_secs_f64(seconds - age),
+            "subject": "judged",
+            "paths": {"host": [], "pods": []},
+        }}),
+    )
 }
 
 fn agent_of_root(env: &TestEnv) -> Result<AgentBuilder> {

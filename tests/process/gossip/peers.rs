@@ -37,8 +37,8 @@ async fn a_control_plane_lists_all_nodes_and_a_worker_refers_to_it() -> Result<(
     let key = Keyring::parse(&std::fs::read(env.keyring())?)?.key_ids()[0].to_string();
     let complete = rows[1..]
         .iter()
-        .all(|row| row.contains(&key) && row.contains(env!("CARGO_PKG_VERSION")));
-    ensure!(complete, "each row has a key and a version: {text}");
+        .all(|row| row.contains(&key) && row.contains("protected"));
+    ensure!(complete, "each row has a key and a verdict: {text}");
     let counted = async || {
         worker
             .status()

@@ -247,7 +247,13 @@ async fn lines_for_the_journal_have_a_priority_and_no_time() -> Result<()> {
 async fn a_value_cannot_forge_a_line_or_control_the_terminal() -> Result<()> {
     let env = TestEnv::new().await?;
     let state = "/proc/a\nFORGED \x1b[31m";
-    let agent = env.agent().set_flag("--state-dir", state).start().await?;
+    env.create_keyring()?;
+    let agent = env
+        .agent()
+        .gossip(env.keyring())
+        .set_flag("--state-dir", state)
+        .start()
+        .await?;
     agent.wait_for_log(&["/proc/a"], TIMEOUT).await?;
     let log = agent.log();
     ensure!(!log.contains("\nFORGED") && !log.contains('\x1b'), "{log}");

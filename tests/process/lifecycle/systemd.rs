@@ -59,7 +59,9 @@ async fn systemd_shows_the_problems_of_the_root_service() -> Result<()> {
     let config = env.write("prismesh-root/agent.yaml", "max-connections: 100\n")?;
     let systemd = ServiceManager::new(env.agent().endpoint(11).flag("--config", config))?;
     let mut agent = systemd.agent.start().await?;
-    crate::commands::verdict::send(&env, &REPORT.parse()?).await?;
+    let mut report: serde_json::Value = REPORT.parse()?;
+    report["version"] = env!("CARGO_PKG_VERSION").into();
+    crate::commands::verdict::send(&env, &report).await?;
     agent.wait_for_note("no rules").await?;
     agent.reload("configuration reloaded").await?;
     while systemd.receive().await? != "STATUS=no rules" {}

@@ -61,7 +61,7 @@ fn mtu_black_hole((from, to): (u8, u8), duration: Duration) -> Result<()> {
         );
         let (agent, client) = start_with_nearest(&setup).await?;
         let series = format!(
-            "prismesh_upstream_dials_total{{endpoint=\"{}\",source=\"static\",outcome=\"connected\"}}",
+            "prismesh_upstream_dials_total{{endpoint=\"{}\",outcome=\"connected\"}}",
             setup.endpoint(NEAREST)?
         );
         let (before, dials) = (RankingChanges::count(&agent), agent.metric(&series).await?);

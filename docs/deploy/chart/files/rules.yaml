@@ -67,3 +67,37 @@ groups:
         annotations:
           summary: An apiserver is not ready for at least one node
           description: "Run `prismesh status --cluster`. If the apiserver's node was deleted, the alert ends within about an hour."
+      # The following rules count within an hour. A rolling reboot stops each apiserver and each agent once, and stays below them.
+      - alert: PrismeshEndpointFlaps
+        expr: >-
+          changes((
+            avg by (cluster, job, endpoint) (
+              max by (cluster, job, instance, endpoint) (prismesh_upstream_state{state=~"ready|unverified"})
+            ) > bool 0.5
+          )[1h:1m]) >= 8
+        labels: {severity: warning}
+        annotations:
+          summary: An apiserver or the load balancer has failed four times within an hour
+          description: "Run `prismesh events` on a control-plane node."
+      - alert: PrismeshRepeatedEvictions
+        expr: >-
+          count_over_time((
+            sum by (cluster, job, endpoint) (increase(prismesh_upstream_resets_total{reason=~"dead|without_etcd|degraded|cut_off"}[5m])) > 0
+          )[1h:5m]) >= 4
+        labels: {severity: warning}
+        annotations:
+          summary: Nodes evict the clients of one endpoint again and again
+          description: "`prismesh events` on a control-plane node names the nodes and the reason. `prismesh pause` stops the resets."
+      - alert: PrismeshAgentRestarts
+        expr: changes(process_start_time_seconds{job=~"prismesh.*"}[1h]) >= 4
+        labels: {severity: warning}
+        annotations:
+          summary: The agent has restarted four times within an hour
+          description: "Read `journalctl -u prismesh` there, or the pod's previous log."
+      - alert: PrismeshClientsStay
+        expr: max by (cluster, job, endpoint) (avg_over_time(prismesh_upstream_clients_stay[10m])) >= 0.3
+        for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: An apiserver is slow, and its clients have nowhere better to go
+          description: "Add CPU, or find the heavy client. The agents' log says why the clients stay."

@@ -12,6 +12,7 @@ pub(crate) use figures::{Figures, Histogram};
 pub(crate) use record::Record;
 
 mod figures;
+mod pauses;
 mod promises;
 mod record;
 

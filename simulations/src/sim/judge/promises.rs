@@ -92,7 +92,7 @@ pub(super) fn connects(record: &Record<'_>, connection: &Connection, verdict: &m
 }
 
 /// Checks promise 2: a leader's connection to a failed apiserver ends within `FAILOVER_TIME`, if
-/// another apiserver is healthy. Connections through the load balancer are not covered.
+/// another apiserver is healthy. Connections through the load balancer are not covered, nor is a pause.
 ///
 /// | the apiserver | only if |
 /// |---|---|
@@ -127,6 +127,7 @@ pub(super) fn leader_fails_over(
         let (deadline, last) = (began + FAILOVER_TIME, began + lease);
         if !is_new
             || last > record.plan.lasts
+            || record.may_be_paused(node, began, deadline)
             || !record.has_failed(node, apiserver, began, deadline)
         {
             continue;
@@ -234,6 +235,7 @@ pub(super) fn stale_watch_ends(
     };
     if deadline > record.plan.lasts
         || drained > DRAIN_TIME
+        || record.may_be_paused(node, began, deadline)
         || !history.throughout(began, deadline, is_stale)
         || !history.throughout(began.saturating_sub(MEMORY), deadline, is_path_clear)
         || !record.has_agent(node, began, deadline)
@@ -249,7 +251,8 @@ pub(super) fn stale_watch_ends(
 }
 
 /// Checks promise 3: a connection is cut only if its apiserver has crashed, or has been in trouble for
-/// more than `SHORT_FAULT`, or for a session on a node, `SHORT_FAULT_OF_SESSION`.
+/// more than `SHORT_FAULT`, or for a session on a node, `SHORT_FAULT_OF_SESSION`. During a pause, trouble
+/// is no reason either.
 ///
 /// A stall of etcd is no trouble if all apiservers have it. Real ones must also report it within 2.5 s
 /// of each other. Neither is a graceful shutdown, while that apiserver's etcd and machine stay up, and
@@ -289,7 +292,7 @@ pub(super) fn is_not_cut(record: &Record<'_>, connection: &Connection, verdict: 
     if client.kind.has_watch()
         && !(is_cut && has_reason_to_rebalance(record, connection, answer))
         && !(is_cut && is_late_in_drain(record, connection, apiserver))
-        && trouble <= short_fault
+        && (trouble <= short_fault || is_cut && record.is_paused(node, ended))
         && history.throughout(answer.at, ended, goes_on)
     {
         verdict.check(3, !is_cut, || {
@@ -405,6 +408,7 @@ pub(super) fn returns(record: &Record<'_>, connection: &Connection, verdict: &mu
         && can_be_rebalanced(record, connection)
         && !answer.is_relayed
         && record.is_stable(node, since, ended)
+        && !record.may_be_paused(node, since, ended)
     {
         check_distance(record, node, answer, (since, ended), verdict);
     }

@@ -83,7 +83,7 @@ impl Condition {
 }
 
 /// Whether the agents of both machines run, and gossip passes between them.
-fn gossips(state: &State, one: MachineId, other: MachineId) -> bool {
+pub(super) fn gossips(state: &State, one: MachineId, other: MachineId) -> bool {
     let path = state.round_trip(one, other, Traffic::Gossip);
     path.open && path.loss <= NEGLIGIBLE_LOSS && has_agent(state, one) && has_agent(state, other)
 }

@@ -14,6 +14,7 @@ use crate::sim::model::state::{EtcdTopology, Mode, Ms, Traffic};
 
 /// Sanity limits. A larger value is probably a typo, and the simulation would never finish.
 const MAX_NODES: usize = 16_384;
+const MAX_PAUSE: Ms = 24 * 3_600_000;
 pub(super) const MAX_WATCHES: u16 = 1_000;
 const MAX_DURATION: Ms = 7 * 24 * 3_600_000;
 /// In a cluster of up to 5,000 nodes, all agents have started by this time. A fault of an agent may
@@ -226,6 +227,21 @@ fn check_step(plan: &Plan, step: &Step) -> Result<()> {
                 step.at >= START_TIME,
                 "agents are still starting until {}",
                 Span(START_TIME)
+            );
+        }
+        Fault::Pause { length, .. } => {
+            ensure!(
+                machines.is_subset(&plan.cluster.control_planes()),
+                "only a control-plane node can order a pause"
+            );
+            ensure!(
+                step.lasts.is_none() && step.at >= START_TIME,
+                "a pause has `for` instead of `lasts`, and begins after {}",
+                Span(START_TIME)
+            );
+            ensure!(
+                *length <= MAX_PAUSE && length.is_multiple_of(1_000),
+                "a pause lasts whole seconds, and at most 24h"
             );
         }
         Fault::Loss { share, .. } => {

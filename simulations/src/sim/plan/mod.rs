@@ -284,6 +284,12 @@ pub(crate) enum Fault {
         of: Names,
         percent: u32,
     },
+    /// An operator runs `prismesh pause` on a control-plane node, or with the length 0 `prismesh resume`.
+    Pause {
+        of: Names,
+        #[serde(rename = "for", with = "span")]
+        length: Ms,
+    },
 }
 
 /// Names of machines. A `*` at the end matches any rest, `balancer` is the load balancer, and
@@ -411,6 +417,7 @@ impl Plan {
             | Fault::DropFlows { of }
             | Fault::Loss { of, .. }
             | Fault::Latency { of, .. }
+            | Fault::Pause { of, .. }
             | Fault::HeavyClient { of, .. } => self.cluster.machines(of),
         }
     }

@@ -13,7 +13,9 @@ impl Step {
     pub(crate) fn time_in_words(&self) -> String {
         match (self.lasts, &self.fault) {
             (Some(lasts), _) => format!("at {}, for {}", Span(self.at), Span(lasts)),
-            (None, Fault::AgentRestart { .. }) => format!("at {}", Span(self.at)),
+            (None, Fault::AgentRestart { .. } | Fault::Pause { .. }) => {
+                format!("at {}", Span(self.at))
+            }
             (None, _) => format!("from {} on", Span(self.at)),
         }
     }
@@ -42,6 +44,8 @@ impl fmt::Display for Fault {
                     None => write!(f, "{traffic} between {of} and all others"),
                 }
             }
+            Fault::Pause { of, length: 0 } => write!(f, "{of} resumes resets"),
+            Fault::Pause { of, length } => write!(f, "{of} pauses resets for {}", Span(*length)),
             Fault::DropFlows { of } => write!(f, "a firewall drops the open connections of {of}"),
             Fault::Loss { of, share } => {
                 let percent = (share * 1e4).round() / 1e2;

@@ -33,6 +33,8 @@ pub(super) enum Command {
     Stop,
     Kill,
     HandOver,
+    /// For so many seconds.
+    Pause(u32),
 }
 
 pub(super) struct Service {
@@ -62,6 +64,10 @@ impl Service {
                 }
                 (Command::Stop, Some((run, agent))) => self.stop(run, agent, &mut commands).await?,
                 (Command::HandOver, Some((run, agent))) => self.hand_over(run, agent).await?,
+                (Command::Pause(seconds), Some((run, agent))) => {
+                    agent.pause(seconds).map_err(anyhow::Error::msg)?;
+                    Some((run, agent))
+                }
                 (_, running) => running,
             };
         }
@@ -151,7 +157,7 @@ impl Service {
             tokio::select! {
                 biased;
                 Some(command) = commands.recv() => {
-                    if !matches!(command, Command::HandOver) {
+                    if !matches!(command, Command::HandOver | Command::Pause(_)) {
                         last = command;
                     }
                 }

@@ -59,6 +59,9 @@ pub(super) fn apply(cluster: &LiveCluster, plan: &Plan, id: usize, begins: bool)
         }
         Fault::AgentRestart { .. } if begins => cluster.command(&machines, Command::HandOver),
         Fault::AgentRestart { .. } => {}
+        Fault::Pause { length, .. } => {
+            cluster.command(&machines, Command::Pause(u32::try_from(length / 1_000)?));
+        }
         Fault::AgentFrozen { .. } => sim.change(|state| {
             for machine in &machines {
                 let agent = &mut state.machines[*machine].agent;

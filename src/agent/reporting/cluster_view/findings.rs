@@ -28,6 +28,9 @@ enum Trait {
     DuplicateName,
     OtherVersion,
     OtherKeys,
+    HoldsEvictions,
+    /// The nodes have not confirmed this node's order to pause or resume.
+    OtherOrder,
 }
 
 pub(super) struct Findings<'a> {
@@ -101,6 +104,13 @@ impl<'a> Findings<'a> {
         if record.keys != self.survey.own.keys {
             add(Trait::OtherKeys);
         }
+        if record.holds_evictions {
+            add(Trait::HoldsEvictions);
+        }
+        let order = self.survey.own.pause;
+        if order.generation > 0 && record.pause.generation != order.generation {
+            add(Trait::OtherOrder);
+        }
     }
 
     pub(super) fn finish(self) -> Vec<ClusterFinding> {
@@ -117,13 +127,17 @@ impl<'a> Findings<'a> {
         }
         all.extend(self.columns.iter().filter_map(Self::judge_column));
         all.extend(self.groups.iter().filter_map(|(reason, nodes)| {
+            let text = self.describe(*reason, nodes.count)?;
+            let mut nodes = nodes.clone();
+            nodes.names.sort_unstable();
             Some(ClusterFinding {
                 kind: match reason {
                     Trait::WorkerAway => FindingKind::Absence,
+                    Trait::HoldsEvictions | Trait::OtherOrder => FindingKind::Note,
                     _ => FindingKind::Problem,
                 },
-                text: self.describe(*reason, nodes.count)?,
-                nodes: nodes.clone(),
+                text,
+                nodes,
             })
         }));
         all
@@ -211,6 +225,10 @@ impl<'a> Findings<'a> {
                 format!("Another version than this node's {own} on {nodes}")
             }
             Trait::OtherKeys => format!("Other keys than this node's on {nodes}"),
+            Trait::HoldsEvictions => format!("`evict` is false on {nodes}"),
+            Trait::OtherOrder => {
+                format!("The last order to pause or resume is not confirmed by {nodes}")
+            }
         };
         Some(text)
     }

@@ -86,6 +86,9 @@ pub(super) fn build(
     let apiservers = apiservers(&columns, &opinions, timeline, now);
     opinions.sort_by_key(|opinion| Reverse(opinion.nodes.count));
     opinions.truncate(MAX_OPINIONS);
+    opinions
+        .iter_mut()
+        .for_each(|opinion| opinion.nodes.summarise());
     let direct = apiservers
         .iter()
         .filter(|apiserver| !apiserver.load_balancer)

@@ -101,10 +101,7 @@ impl Disable {
     /// systemd, and on a node that is not enabled. The package's scripts stop the units.
     async fn prepare_removal(&self) -> Result<()> {
         if !self.force {
-            // No client depends on an agent that does not run.
-            if has_systemd()? && !units::is_stopped(AGENT)? {
-                check_load_balancer_works().await?;
-            }
+            check_load_balancer_works().await?;
             check_is_not_pointed("kubelet", Some(kubelet_file()?), Process::kubelet()?).await?;
         }
         // If kube-proxy's kubeconfig names the agent as its server, only warn. The operator cannot
@@ -136,6 +133,8 @@ async fn check_load_balancer_works() -> Result<()> {
         let refusal = match agent_status().await {
             // After a stall, an agent needs a moment to activate the redirect again.
             Ok(status) if status.active_redirects().next().is_some() => refusal(&status),
+            // No client depends on an agent that does not run.
+            Err(_) if !has_systemd()? || units::is_stopped(AGENT)? => None,
             _ => own_refusal()
                 .await
                 .context("cannot check the load balancer; give --force to go on")?,

@@ -2,10 +2,8 @@
 //! gossip.
 
 use crate::admin::{PeerStatus, Status};
-use crate::report::output::{print_error, printable};
-
-/// Maximum number of nodes that a message names.
-const MAX_NAMED_NODES: usize = 5;
+use crate::report::output::print_error;
+use crate::report::table::first_names;
 
 pub(super) fn warn_of_absent_nodes(status: &Status, keys: &[String]) {
     let away = status
@@ -57,15 +55,6 @@ pub(super) fn not_ready(status: &Status, keys: &[String]) -> Option<String> {
             "{count} of {all} nodes have not followed, or have not reported their keys: {named}"
         )
     })
-}
-
-fn first_names(nodes: &[String]) -> String {
-    let (named, more) = nodes.split_at(nodes.len().min(MAX_NAMED_NODES));
-    let named = printable(&named.join(", "));
-    match more.len() {
-        0 => named,
-        count => format!("{named} and {count} more"),
-    }
 }
 
 #[cfg(test)]

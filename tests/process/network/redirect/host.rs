@@ -87,7 +87,8 @@ fn a_stable_redirect_slows_the_probes_of_the_load_balancer() -> Result<()> {
         })
         .await?;
         let agent = cluster.nodes[0].agent.as_ref().context("no agent")?;
-        let probes = || agent.metric_with("prismesh_upstream_probes_total", "load_balancer");
+        let balancer = cluster.addr(lab::fault::Target::LoadBalancer).to_string();
+        let probes = || agent.metric_with("prismesh_upstream_probes_total", &balancer);
         eventually(async || {
             let before = probes().await?;
             sleep(secs(4)).await;

@@ -344,7 +344,7 @@ fn a_certificate_that_only_the_agent_accepts_protects_nothing() -> Result<()> {
         let _service = node.load().await?;
         let agent = node.agent.start().await?;
         agent
-            .wait_for_verdict("unprotected", "reject an apiserver")
+            .wait_for_verdict("unprotected", "is rejected: the certificate expired")
             .await
     })
 }
@@ -530,7 +530,10 @@ fn disable_removes_everything_whatever_the_operators_file_holds() -> Result<()> 
     in_namespace_as_root(async {
         let node = Node::new(LOAD_BALANCER).await?;
         // This systemctl records its calls, and finds every unit enabled.
-        fs::write("/run/systemctl", "#!/bin/sh\necho \"$@\" >>/run/calls\n")?;
+        fs::write(
+            "/run/systemctl",
+            "#!/bin/sh\necho \"$@\" >>/run/calls\necho enabled\n",
+        )?;
         let disable = format!(
             "chmod +x /run/systemctl; PATH=/run {} disable",
             node.env.prismesh.display()

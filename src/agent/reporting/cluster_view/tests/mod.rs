@@ -459,8 +459,17 @@ fn an_apiserver_with_two_addresses_has_the_state_of_the_better_one() {
 }
 
 #[test]
-fn the_size_of_the_view_does_not_grow_with_the_nodes() {
-    let view = troubled(5, 16_000).view();
+fn only_the_names_in_findings_grow_with_the_nodes() {
+    let mut view = troubled(5, 16_000).view();
+    assert!(
+        view.findings
+            .iter()
+            .any(|finding| finding.nodes.count > 100)
+    );
+    for finding in &mut view.findings {
+        assert_eq!(finding.nodes.names.len(), finding.nodes.count);
+        finding.nodes.summarise();
+    }
     assert!(serde_json::to_vec(&view).unwrap().len() < 10_000);
     assert!(view.opinions[0].nodes.count > 13_600);
 }

@@ -1,0 +1,147 @@
+//! What this node has lately done to connections. Its reports repeat each action to a control-plane
+//! node until that node has answered, so a node that was cut off reports when it is back.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::engine::Endpoint;
+use crate::engine::event::ResetReason;
+use crate::support::metrics::label_values;
+
+/// The most actions that a node keeps, and that a report carries.
+pub(super) const MAX_ACTIONS: usize = 12;
+/// How long actions and the entries of the [journal](super::journal) are kept.
+pub(super) const RETENTION: Duration = Duration::from_hours(24);
+
+label_values! {
+    /// The order is part of the format of gossip, so add only at the end.
+    pub enum ActionKind {
+        Evicted = "evicted",
+        /// An eviction that `evict: false` has prevented.
+        HeldBySetting = "held_by_setting",
+        HeldByPause = "held_by_pause",
+        /// The clients of a slow apiserver had nowhere better to go.
+        Stayed = "stayed",
+        Rebalanced = "rebalanced",
+        /// The agent has connected clients to the load balancer.
+        FellBack = "fell_back",
+        RedirectExpired = "redirect_expired",
+        ResetBypassing = "reset_bypassing",
+        ResetLost = "reset_lost",
+        Crashed = "crashed",
+        LostHandover = "lost_handover",
+        EvictionsOff = "evictions_off",
+        EvictionsOn = "evictions_on",
+    }
+}
+
+/// Actions with the same subject, and without a long gap, belong to one fault.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Subject {
+    pub kind: ActionKind,
+    pub endpoint: Option<Endpoint>,
+    pub reason: Option<ResetReason>,
+}
+
+impl From<ActionKind> for Subject {
+    fn from(kind: ActionKind) -> Subject {
+        Subject {
+            kind,
+            endpoint: None,
+            reason: None,
+        }
+    }
+}
+
+impl Subject {
+    pub(super) fn longest_gap(self) -> Duration {
+        match self.kind {
+            ActionKind::Rebalanced => Duration::from_mins(15),
+            _ => Duration::from_secs(30),
+        }
+    }
+}
+
+/// An action as a report carries it. Its counts grow while it lasts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Action {
+    /// Counts the actions of one agent process.
+    pub number: u32,
+    /// The seconds since it began.
+    pub age_s: u32,
+    pub subject: Subject,
+    pub connections: u32,
+    pub in_pods: u32,
+}
+
+struct Kept {
+    action: Action,
+    began: Instant,
+    changed: Instant,
+    revision: u64,
+}
+
+#[derive(Default)]
+pub(super) struct Actions {
+    /// The newest is last.
+    kept: VecDeque<Kept>,
+    /// Counts all changes.
+    pub(super) revision: u64,
+}
+
+impl Actions {
+    pub(super) fn add(&mut self, now: Instant, subject: Subject, connections: u32) {
+        let goes_on = |kept: &Kept| {
+            kept.action.subject == subject && now < kept.changed + subject.longest_gap()
+        };
+        if !self.kept.iter().any(goes_on) {
+            let last = self.kept.back().map_or(0, |kept| kept.action.number);
+            if self.kept.len() == MAX_ACTIONS {
+                self.kept.pop_front();
+            }
+            self.kept.push_back(Kept {
+                action: Action {
+                    number: last.saturating_add(1),
+                    age_s: 0,
+                    subject,
+                    connections: 0,
+                    in_pods: 0,
+                },
+                began: now,
+                changed: now,
+                revision: 0,
+            });
+        }
+        if let Some(action) = self.change_newest(now, goes_on) {
+            action.connections = action.connections.saturating_add(connections);
+        }
+    }
+
+    /// The root service resets the connections of pods only in an eviction, and does not say in which.
+    pub(super) fn add_in_pods(&mut self, now: Instant, connections: u32) {
+        let is_eviction = |kept: &Kept| kept.action.subject.kind == ActionKind::Evicted;
+        if let Some(action) = self.change_newest(now, is_eviction) {
+            action.in_pods = action.in_pods.saturating_add(connections);
+        }
+    }
+
+    fn change_newest(&mut self, now: Instant, fits: impl Fn(&Kept) -> bool) -> Option<&mut Action> {
+        let kept = self.kept.iter_mut().rfind(|kept| fits(kept))?;
+        self.revision += 1;
+        (kept.changed, kept.revision) = (now, self.revision);
+        Some(&mut kept.action)
+    }
+
+    /// The actions that have changed after this revision.
+    pub(super) fn since(&self, now: Instant, revision: u64) -> Vec<Action> {
+        let news = self.kept.iter().filter(|kept| kept.revision > revision);
+        news.filter(|kept| now < kept.began + RETENTION)
+            .map(|kept| Action {
+                age_s: u32::try_from((now - kept.began).as_secs()).unwrap_or(u32::MAX),
+                ..kept.action
+            })
+            .collect()
+    }
+}

@@ -1,0 +1,242 @@
+//! A control-plane node's record of the last day: what it has seen itself, and what all nodes have
+//! done. One fault is one entry, however many nodes report it.
+//!
+//! Any worker can forge reports. So reports have limits of their own, and never displace what this
+//! node has seen or done. Nothing decides by this record.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tracing::info;
+
+use super::actions::{Action, ActionKind, RETENTION, Subject};
+use super::message::Record;
+
+mod words;
+
+/// The limit for this node's own entries, and that for reported ones.
+const MAX_ENTRIES: usize = 1_000;
+/// The limit for the reporting nodes of all entries together: twenty faults on 5,000 nodes.
+const MAX_SHARES: usize = 100_000;
+/// An entry is logged once no node has joined it for this long.
+const SETTLING_TIME: Duration = Duration::from_secs(10);
+
+/// What this node has seen, as opposed to done.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum Sight {
+    /// Holds the evidence.
+    NotReady(String),
+    Ready,
+    /// Holds the length of the pause.
+    Paused(Duration),
+    Resumed,
+    PauseExpired,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum Topic {
+    Seen(Sight),
+    Done(Subject),
+}
+
+/// What one node has contributed to an entry.
+#[derive(Clone, Copy, Default)]
+struct Share {
+    /// The agent process and the number of the last action, with that action's counts so far.
+    last: ([u8; 8], u32, [u32; 2]),
+    /// The connections through the agent, and those in pods.
+    counts: [u32; 2],
+}
+
+impl Share {
+    /// Reports repeat an action, so only the growth of its counts is news.
+    fn add(&mut self, instance: [u8; 8], action: &Action) {
+        let (known_instance, number, mut known) = self.last;
+        if instance != known_instance || action.number > number {
+            known = [0; 2];
+        } else if action.number < number {
+            return;
+        }
+        for (place, count) in [action.connections, action.in_pods].into_iter().enumerate() {
+            self.counts[place] =
+                self.counts[place].saturating_add(count.saturating_sub(known[place]));
+            known[place] = known[place].max(count);
+        }
+        self.last = (instance, action.number, known);
+    }
+}
+
+pub(crate) struct Entry {
+    pub(crate) topic: Topic,
+    /// The name of the apiserver's node, or else the endpoint's address; empty without an endpoint.
+    pub(crate) server: String,
+    pub(crate) began: Instant,
+    /// When the last of its actions began.
+    latest: Instant,
+    /// The number of live nodes when the entry was made.
+    cluster_size: u32,
+    /// This node's name, and its share.
+    own: Option<(String, Share)>,
+    reported: BTreeMap<Box<str>, Share>,
+    /// When a node last joined the entry; [`None`] once it is logged.
+    unlogged: Option<Instant>,
+}
+
+impl Entry {
+    pub(crate) fn nodes(&self) -> impl Iterator<Item = &str> {
+        let own = self.own.iter().map(|(name, _)| name.as_str());
+        own.chain(self.reported.keys().map(|name| &**name))
+    }
+
+    pub(crate) fn is_reported(&self) -> bool {
+        !self.reported.is_empty()
+    }
+
+    /// The connections through the agents, and those in pods.
+    pub(crate) fn counts(&self) -> [u64; 2] {
+        let shares = || {
+            let own = self.own.iter().map(|(_, share)| share);
+            own.chain(self.reported.values())
+        };
+        [0, 1].map(|place| shares().map(|share| u64::from(share.counts[place])).sum())
+    }
+
+    /// An apiserver that starts looks hung, but has no clients that could notice.
+    fn has_effect(&self) -> bool {
+        let needs_clients = matches!(
+            self.topic,
+            Topic::Done(Subject {
+                kind: ActionKind::Evicted | ActionKind::Stayed,
+                ..
+            })
+        );
+        !needs_clients || self.counts() != [0; 2]
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Journal {
+    /// In the order of their creation.
+    entries: VecDeque<Entry>,
+    /// The servers whose last entry says that they are not ready.
+    unready: BTreeSet<String>,
+    pub(super) cluster_size: u32,
+}
+
+impl Journal {
+    /// The oldest is first.
+    pub(crate) fn entries(&self) -> Vec<&Entry> {
+        let mut entries = Vec::from_iter(self.entries.iter().filter(|entry| entry.has_effect()));
+        entries.sort_by_key(|entry| entry.began);
+        entries
+    }
+
+    /// Makes an entry, unless it would only repeat whether `server` is ready.
+    pub(super) fn see(&mut self, now: Instant, own: &Record, server: String, sight: Sight) {
+        let is_news = match sight {
+            Sight::NotReady(_) => self.unready.insert(server.clone()),
+            Sight::Ready => self.unready.remove(&server),
+            _ => true,
+        };
+        if is_news {
+            let place = self.push(now, Topic::Seen(sight), server);
+            let entry = &mut self.entries[place];
+            (entry.own, entry.unlogged) = (Some((own.name.clone(), Share::default())), Some(now));
+            self.limit();
+        }
+    }
+
+    /// Adds an action of the node with the record `actor`, which is this node if `is_own`.
+    pub(super) fn add(
+        &mut self,
+        now: Instant,
+        actor: &Record,
+        is_own: bool,
+        server: String,
+        action: &Action,
+    ) {
+        let age = Duration::from_secs(action.age_s.into());
+        let Some(began) = now.checked_sub(age).filter(|_| age < RETENTION) else {
+            return;
+        };
+        // An apiserver can have several addresses.
+        let topic = Topic::Done(Subject {
+            endpoint: None,
+            ..action.subject
+        });
+        let gap = action.subject.longest_gap();
+        let is_same_fault = |entry: &Entry| {
+            entry.topic == topic
+                && entry.server == server
+                && began < entry.latest + gap
+                && entry.began < began + gap
+        };
+        let place = self.entries.iter().position(is_same_fault);
+        let place = place.unwrap_or_else(|| self.push(began, topic, server));
+        let entry = &mut self.entries[place];
+        (entry.began, entry.latest) = (entry.began.min(began), entry.latest.max(began));
+
+        let before = (entry.own.is_some(), entry.reported.len());
+        let share = if is_own {
+            &mut entry
+                .own
+                .get_or_insert_with(|| (actor.name.clone(), Share::default()))
+                .1
+        } else {
+            entry
+                .reported
+                .entry(actor.name.as_str().into())
+                .or_default()
+        };
+        share.add(actor.instance, action);
+        if before != (entry.own.is_some(), entry.reported.len()) {
+            entry.unlogged = Some(now);
+            self.limit();
+        }
+    }
+
+    fn push(&mut self, began: Instant, topic: Topic, server: String) -> usize {
+        self.entries.push_back(Entry {
+            topic,
+            server,
+            began,
+            latest: began,
+            cluster_size: self.cluster_size,
+            own: None,
+            reported: BTreeMap::new(),
+            unlogged: None,
+        });
+        self.entries.len() - 1
+    }
+
+    /// Drops the oldest shares that exceed a limit, and the entries that have none left.
+    fn limit(&mut self) {
+        let (mut own, mut reported, mut shares) = (0, 0, 0);
+        for entry in self.entries.iter_mut().rev() {
+            own += usize::from(entry.own.is_some());
+            reported += usize::from(entry.is_reported());
+            shares += entry.reported.len();
+            if own > MAX_ENTRIES {
+                entry.own = None;
+            }
+            if reported > MAX_ENTRIES || shares > MAX_SHARES {
+                entry.reported.clear();
+            }
+        }
+        self.entries
+            .retain(|entry| entry.own.is_some() || entry.is_reported());
+    }
+
+    /// Logs the entries that have settled, and forgets old ones. Call it once a second.
+    pub(super) fn tick(&mut self, now: Instant) {
+        self.entries.retain(|entry| now < entry.latest + RETENTION);
+        for entry in &mut self.entries {
+            if entry.unlogged.is_some_and(|at| now >= at + SETTLING_TIME) && entry.has_effect() {
+                entry.unlogged = None;
+                let (ago_s, reported) = ((now - entry.began).as_secs(), entry.is_reported());
+                info!(text = entry.to_string(), ago_s, reported, "cluster event");
+            }
+        }
+    }
+}

@@ -1,0 +1,92 @@
+//! Puts the journal's entries into words.
+
+use std::fmt::{self, Display, Formatter};
+
+use super::{Entry, Sight, Topic};
+use crate::engine::event::ResetReason;
+use crate::gossip::actions::{ActionKind, Subject};
+use crate::support::text::duration;
+
+impl Entry {
+    /// The word for scripts.
+    pub(crate) fn kind(&self) -> &'static str {
+        match self.topic {
+            Topic::Seen(Sight::NotReady(_)) => "not_ready",
+            Topic::Seen(Sight::Ready) => "ready",
+            Topic::Seen(Sight::Paused(_)) => "paused",
+            Topic::Seen(Sight::Resumed) => "resumed",
+            Topic::Seen(Sight::PauseExpired) => "pause_expired",
+            Topic::Done(subject) => subject.kind.as_str(),
+        }
+    }
+
+    /// The reason of an eviction.
+    pub(crate) fn reason(&self) -> Option<&'static str> {
+        match self.topic {
+            Topic::Done(subject) => subject.reason.map(ResetReason::as_str),
+            Topic::Seen(_) => None,
+        }
+    }
+
+    fn describe(&self, subject: Subject) -> String {
+        let (server, count) = (&self.server, self.nodes().count());
+        let who = match self.nodes().next() {
+            Some(name) if count == 1 => name.to_owned(),
+            _ => format!("{count} of {} nodes", count.max(self.cluster_size as usize)),
+        };
+        let reason = self.reason().unwrap_or("unknown");
+        let mut text = match subject.kind {
+            ActionKind::Evicted => format!("{who} left {server} ({reason})"),
+            ActionKind::HeldBySetting => {
+                format!("{who} stayed on {server} ({reason}), because `evict` is false")
+            }
+            ActionKind::HeldByPause => {
+                format!("{who} stayed on {server} ({reason}), because of the pause")
+            }
+            ActionKind::Stayed => {
+                format!("{who} stayed on {server} (slow), for lack of a better apiserver")
+            }
+            ActionKind::Rebalanced => format!("{who} rebalanced clients of {server}"),
+            ActionKind::FellBack => format!("{who} fell back to the load balancer"),
+            ActionKind::RedirectExpired => format!("the redirect expired on {who}"),
+            ActionKind::ResetBypassing => format!("{who} reset clients that bypassed the agent"),
+            ActionKind::ResetLost => format!("{who} reset clients that had lost the agent"),
+            ActionKind::Crashed => {
+                format!("the agent on {who} started after a crash or a loss of power")
+            }
+            ActionKind::LostHandover => format!("a restart of the agent on {who} cut its clients"),
+            ActionKind::EvictionsOff => format!("`evict` is false on {who}"),
+            ActionKind::EvictionsOn => format!("`evict` is true again on {who}"),
+        };
+        let connections =
+            |count| format!("{count} connection{}", if count == 1 { "" } else { "s" });
+        text += &match self.counts() {
+            [0, 0] => String::new(),
+            [count, 0] => format!(": {}", connections(count)),
+            [0, in_pods] => format!(": {} in pods", connections(in_pods)),
+            [count, in_pods] => format!(": {}, and {in_pods} in pods", connections(count)),
+        };
+        if subject.kind == ActionKind::Evicted && count == 1 && self.cluster_size > 1 {
+            text += ". No other node left it for that reason";
+        }
+        text
+    }
+}
+
+impl Display for Entry {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        let server = &self.server;
+        match &self.topic {
+            Topic::Seen(Sight::NotReady(evidence)) => {
+                write!(f, "{server} is not ready for this node: {evidence}")
+            }
+            Topic::Seen(Sight::Ready) => write!(f, "{server} is ready again"),
+            Topic::Seen(Sight::Paused(left)) => {
+                write!(f, "resets are paused for {}", duration(left.as_secs_f64()))
+            }
+            Topic::Seen(Sight::Resumed) => f.write_str("resets are resumed"),
+            Topic::Seen(Sight::PauseExpired) => f.write_str("the pause has expired"),
+            Topic::Done(subject) => f.write_str(&self.describe(*subject)),
+        }
+    }
+}

@@ -1,0 +1,116 @@
+//! What nodes have done reaches the journal of each control-plane node, once.
+
+use super::*;
+use crate::engine::event::ResetReason;
+use crate::gossip::actions::{Action, MAX_ACTIONS};
+use crate::gossip::journal::Journal;
+use crate::gossip::{ActionKind, Record, Sight, Subject};
+
+fn eviction(host: u16) -> Subject {
+    Subject {
+        kind: ActionKind::Evicted,
+        endpoint: Some(SocketAddr::new(at(host).ip(), 6443).into()),
+        reason: Some(ResetReason::Dead),
+    }
+}
+
+#[tokio::test(crate = "lab::virtual_time")]
+async fn one_fault_is_one_entry_with_each_connection_once_although_datagrams_are_lost() {
+    let lan = Lan::new();
+    let (control_plane, _idle) = lan.cluster().await;
+    let workers: Vec<_> = (10..30).map(|host| lan.worker(host, &[1])).collect();
+    sleep(secs(10)).await;
+    lan.wires.lock().loss = 0.2;
+    control_plane[0].gossip.record(eviction(3), 1);
+    for _ in 0..5 {
+        for worker in &workers {
+            worker.gossip.record(eviction(3), 2);
+            worker.gossip.record_in_pods(1);
+        }
+        sleep(secs(1)).await;
+    }
+    lan.wires.lock().loss = 0.0;
+    sleep(secs(60)).await;
+    workers[0].gossip.record(eviction(3), 1);
+    sleep(secs(3)).await;
+    for node in &control_plane {
+        let expected = [
+            "21 of 24 nodes left node-3 (dead): 201 connections, and 100 in pods",
+            "node-10 left node-3 (dead): 1 connection. No other node left it for that reason",
+        ];
+        assert_eq!(node.events(), expected);
+    }
+}
+
+#[tokio::test(crate = "lab::virtual_time")]
+async fn a_node_that_was_cut_off_reports_when_it_is_back_and_again_to_a_new_process() {
+    let lan = Lan::new();
+    let (mut control_plane, worker) = lan.cluster().await;
+    lan.cut_off(&[9]);
+    for node in [&worker, &control_plane[1]] {
+        node.gossip.record(eviction(3), 2);
+    }
+    sleep(secs(1_200)).await;
+    lan.cut_off(&[]);
+    sleep(secs(30)).await;
+    let expected = ["2 of 4 nodes left node-3 (dead): 4 connections"];
+    assert_eq!(control_plane[0].events(), expected);
+
+    control_plane[0] = lan.control_plane(1, &[2]);
+    sleep(secs(30)).await;
+    assert_eq!(control_plane[0].events(), expected);
+    let age = control_plane[0]
+        .gossip
+        .journal(|entries| entries[0].began.elapsed());
+    assert!(age.abs_diff(secs(1_260)) <= secs(2), "{age:?}");
+}
+
+#[tokio::test(crate = "lab::virtual_time")]
+async fn answered_actions_leave_gossip() {
+    let lan = Lan::new();
+    let (_control_plane, worker) = lan.cluster().await;
+    let largest_report = async || {
+        let packets = lan.record(sleep(secs(20))).await;
+        let own = packets.iter().filter(|packet| packet.from == at(9));
+        own.map(|packet| packet.bytes.len()).max().unwrap()
+    };
+    let before = largest_report().await;
+    for host in 0..2 * u16::try_from(MAX_ACTIONS).unwrap() {
+        worker.gossip.record(eviction(host), u32::MAX);
+    }
+    assert!(largest_report().await > before);
+    assert_eq!(largest_report().await, before);
+}
+
+#[tokio::test(crate = "lab::virtual_time")]
+async fn reports_do_not_displace_what_the_node_has_seen_and_done() {
+    let named = |name: String| Record {
+        name,
+        ..Record::default()
+    };
+    let action = |subject| Action {
+        number: 1,
+        age_s: 0,
+        subject,
+        connections: 1,
+        in_pods: 0,
+    };
+    let (mut journal, own, now) = (Journal::default(), named("cp".into()), Instant::now());
+    journal.see(now, &own, "a".into(), Sight::NotReady("hangs".into()));
+    journal.add(now, &own, true, "a".into(), &action(eviction(1)));
+    for number in 0..3_000 {
+        journal.add(
+            now,
+            &named("cp".into()),
+            false,
+            number.to_string(),
+            &action(eviction(1)),
+        );
+    }
+    let entries = journal.entries();
+    assert_eq!(entries.len(), 1_002);
+    assert!(!entries[0].is_reported() && !entries[1].is_reported() && entries[2].is_reported());
+
+    journal.tick(now + Duration::from_hours(24));
+    assert!(journal.entries().is_empty());
+}

@@ -1,0 +1,141 @@
+//! `prismesh pause` and `prismesh resume`: give this node's agent the order for all nodes, and wait
+//! until they have confirmed it.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, anyhow};
+use clap::Args;
+use tokio::time::{Instant, sleep};
+
+use crate::admin::{PeerStatus, Status};
+use crate::agent::process::root_link::Request;
+use crate::config::{Settings, Sources};
+use crate::gossip::MAX_PAUSE;
+use crate::report::output::{Failure, Text, print_error};
+use crate::report::table::{duration, first_names, seconds};
+use crate::root::node::status::request;
+use crate::world::real::{Files, runtime};
+
+/// In a cluster of 5,000 nodes, a node takes up to 8 s to confirm, and longer if a datagram is lost.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(15);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+#[derive(Debug, Args)]
+pub(crate) struct Pause {
+    /// How long the pause lasts, such as 30m or 2h; at most 24h
+    #[arg(long = "for", value_name = "DURATION", value_parser = length)]
+    seconds: u32,
+
+    #[command(flatten)]
+    agent: AgentOptions,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct AgentOptions {
+    /// The agent's state directory [default: as configured, else /var/lib/prismesh]
+    #[arg(long, value_name = "DIR")]
+    state_dir: Option<PathBuf>,
+
+    /// The agent's configuration file [default: /var/lib/prismesh-root/agent.yaml if it is readable,
+    /// else /etc/prismesh/config.yaml]
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+}
+
+fn length(text: &str) -> Result<u32, &'static str> {
+    match seconds(text)? {
+        0 => Err("to end a pause, run `prismesh resume`"),
+        length if u64::from(length) > MAX_PAUSE.as_secs() => Err("a pause lasts at most 24h"),
+        length => Ok(length),
+    }
+}
+
+impl Pause {
+    pub(crate) fn execute(self) -> Result<(), Failure> {
+        self.agent.pause_for(self.seconds)
+    }
+}
+
+impl AgentOptions {
+    /// Zero seconds end a pause.
+    pub(crate) fn pause_for(self, seconds: u32) -> Result<(), Failure> {
+        runtime()?.block_on(async {
+            let directory = match self.state_dir {
+                Some(directory) => directory,
+                None => {
+                    let sources = Sources::from_process(self.config, Settings::default());
+                    sources.merge(&Files).await?.state_dir.unwrap_or_default().into()
+                }
+            };
+            let answer: Result<(), String> = request(&directory, &Request::Pause { seconds })
+                .await
+                .context("run this as root on a control-plane node whose agent has gossip, and is of this version")?;
+            answer.map_err(|refusal| anyhow!(refusal))?;
+            wait_for_nodes(&directory).await
+        })
+    }
+}
+
+async fn wait_for_nodes(directory: &Path) -> Result<(), Failure> {
+    let deadline = Instant::now() + CONFIRMATION_TIMEOUT;
+    let (status, missing) = loop {
+        let status: Status = request(directory, &Request::Status).await?;
+        let missing = missing_confirmations(&status);
+        if missing.is_none() || Instant::now() >= deadline {
+            break (status, missing);
+        }
+        sleep(CHECK_INTERVAL).await;
+    };
+    let away = names(&status, |peer| !peer.alive);
+    if !away.is_empty() {
+        print_error(&format!(
+            "warning: nodes that are away follow when they return: {}",
+            first_names(&away)
+        ));
+    }
+    let confirmed = status
+        .peers
+        .iter()
+        .filter(|peer| peer.pause_generation == status.pause_generation);
+    let nodes = format!(
+        "{} of {} nodes",
+        1 + confirmed.count(),
+        1 + status.peers.len()
+    );
+    Text::from(match status.paused_s {
+        Some(left) => format!(
+            "Resets are paused for {} on {nodes}. If an apiserver fails meanwhile, its clients can lose their leases. \
+             `prismesh resume` ends the pause.",
+            duration(left)
+        ),
+        None => format!("Resets are resumed on {nodes}."),
+    })
+    .print()?;
+    missing.map_or(Ok(()), |missing| Err(anyhow!(missing).into()))
+}
+
+/// The peers that have not confirmed this node's order, as far as they are `wanted`.
+fn names(status: &Status, wanted: impl Fn(&PeerStatus) -> bool) -> Vec<String> {
+    let peers = status.peers.iter().filter(|peer| wanted(peer));
+    peers
+        .filter(|peer| peer.pause_generation != status.pause_generation)
+        .map(|peer| peer.name.clone())
+        .collect()
+}
+
+/// Which live nodes may not follow the order; [`None`] if all do.
+fn missing_confirmations(status: &Status) -> Option<String> {
+    let (known, size) = (1 + status.peers.len(), status.cluster_size);
+    let behind = names(status, |peer| peer.alive);
+    if !status.peers.iter().any(|peer| peer.alive) {
+        Some("this node hears no other node; they follow once gossip works".to_owned())
+    } else if !behind.is_empty() {
+        Some(format!(
+            "these nodes have not confirmed: {}. An older version cannot pause, so set `evict: false` there",
+            first_names(&behind)
+        ))
+    } else {
+        (known < size as usize).then(|| format!("this node has heard only {known} of {size} nodes"))
+    }
+}

@@ -1,0 +1,129 @@
+//! `prismesh events`, `pause` and `resume` in a cluster of agents that are run by hand.
+
+use lab::cluster::{Cluster, ClusterConfig};
+use lab::fault::{Fault, Target};
+use lab::watcher::Watcher;
+use serde_json::Value;
+
+use crate::support::*;
+
+/// Runs a command that asks the admin port of a node.
+fn ask(cluster: &Cluster, node: usize, command: &[&str]) -> Result<(bool, String)> {
+    let admin = cluster.nodes[node].settings.admin.to_string();
+    let (succeeded, text) = run_prismesh(&[command, &["--admin", &admin]].concat())?;
+    Ok((succeeded, Vec::from_iter(text.split_whitespace()).join(" ")))
+}
+
+fn order(cluster: &Cluster, node: usize, command: &[&str]) -> Result<(bool, String)> {
+    let name = ["cp-1", "cp-2", "worker-1"][node];
+    let directory = cluster
+        .lab
+        .path(&format!("{name}-state"))
+        .display()
+        .to_string();
+    run_prismesh(&[command, &["--state-dir", &directory]].concat())
+}
+
+async fn wait_for(cluster: &Cluster, command: &[&str], wanted: &str) -> Result<()> {
+    let output = || ask(cluster, 0, command).unwrap_or_default().1;
+    let prints = async || {
+        sleep(millis(200)).await;
+        output().contains(wanted)
+    };
+    let waited = wait_until(wanted, START_TIMEOUT, prints).await;
+    waited.with_context(output).map(drop)
+}
+
+#[tokio::test]
+async fn a_pause_spares_the_clients_of_a_hung_apiserver_and_the_events_tell_all() -> Result<()> {
+    let _machine = TestEnv::new().await?;
+    let mut cluster = Cluster::start(ClusterConfig {
+        control_planes: 2,
+        ..ClusterConfig::default()
+    })
+    .await?;
+    wait_for(&cluster, &["status", "--cluster"], "All right").await?;
+    let (succeeded, text) = order(&cluster, 0, &["pause", "--for", "25h"])?;
+    ensure!(!succeeded && text.contains("at most 24h"), "{text}");
+    let (succeeded, text) = order(&cluster, 2, &["pause", "--for", "2h"])?;
+    ensure!(!succeeded && text.contains("control-plane node"), "{text}");
+    let (succeeded, text) = order(&cluster, 0, &["pause", "--for", "3h"])?;
+    ensure!(
+        succeeded && text.contains("paused for 3 h on 4 of 4 nodes"),
+        "{text}"
+    );
+    wait_for(
+        &cluster,
+        &["status", "--cluster"],
+        "Resets are paused for 3 h more",
+    )
+    .await?;
+
+    // The second node prefers its own apiserver, and remembers the pause through a crash.
+    cluster.spawn(Target::Node(1))?;
+    wait_for(
+        &cluster,
+        &["events"],
+        "the agent on cp-2 started after a crash",
+    )
+    .await?;
+    wait_for(&cluster, &["status", "--cluster"], "All right").await?;
+    let (_, text) = ask(&cluster, 1, &["status"])?;
+    ensure!(
+        text.contains("resets are paused for 180 min more"),
+        "{text}"
+    );
+    let watcher = Watcher::start(cluster.client(Target::Node(1), "/watch")?);
+    wait_until("the watch runs", TIMEOUT, async || {
+        watcher.current().is_some()
+    })
+    .await?;
+    cluster.begin(Target::Apiserver(1), Fault::Suspended)?;
+    wait_for(
+        &cluster,
+        &["events"],
+        "stayed on cp-2 (dead), because of the pause",
+    )
+    .await?;
+    let agent = cluster.nodes[1].agent.as_ref().context("no agent")?;
+    agent
+        .wait_for_log(&["but resets are paused"], START_TIMEOUT)
+        .await?;
+    ensure!(
+        agent
+            .metric_with("prismesh_evictions_held", "pause")
+            .await?
+            > 0.0
+    );
+    ensure!(watcher.streams().len() == 1, "{:?}", watcher.streams());
+
+    let (succeeded, text) = order(&cluster, 1, &["resume"])?;
+    ensure!(
+        succeeded && text.contains("resumed on 4 of 4 nodes"),
+        "{text}"
+    );
+    let left = "4 of 4 nodes left cp-2 (dead): 1 connection (reported)";
+    wait_for(&cluster, &["events"], left).await?;
+    cluster.end(Target::Apiserver(1), Fault::Suspended)?;
+    wait_for(
+        &cluster,
+        &["events", "--since", "10m"],
+        "cp-2 is ready again",
+    )
+    .await?;
+    wait_for(&cluster, &["status", "--cluster"], "All right").await?;
+    wait_for(&cluster, &["status", "--cluster"], left).await?;
+
+    let events: Vec<Value> = serde_json::from_str(&ask(&cluster, 0, &["events", "--json"])?.1)?;
+    let is_eviction = |event: &&Value| event["kind"] == "evicted" && event["apiserver"] == "cp-2";
+    let eviction = events.iter().find(is_eviction).context("no eviction")?;
+    ensure!(
+        eviction["nodes"]["names"] == serde_json::json!(["cp-1", "cp-2", "worker-1", "worker-2"])
+    );
+    let (succeeded, text) = ask(&cluster, 2, &["events"])?;
+    ensure!(
+        !succeeded && text.contains("ask a control-plane node"),
+        "{text}"
+    );
+    Ok(())
+}
