@@ -48,9 +48,10 @@ pub struct Cpu {
 }
 
 impl Cpu {
-    /// Whether the apiserver gets less than half of the CPU that it has lately needed.
+    /// Whether the apiserver gets less than two fifths of the CPU that it has lately needed. One that is
+    /// merely overloaded can fall to half, because it also needs less for the same work.
     pub(super) fn has_fallen(self) -> bool {
-        self.used < self.load / 2
+        5 * u64::from(self.used) < 2 * u64::from(self.load)
     }
 
     /// Whether the apiserver's own work leaves it no spare CPU.

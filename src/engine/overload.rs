@@ -6,7 +6,7 @@
 //!
 //! | the slow apiserver | its clients | go to |
 //! |---|---|---|
-//! | gets less than half of its load | all leave at once. Its leaders are lost for certain, so this needs no room | the targets with a margin of spare CPU, or else any |
+//! | gets less than two fifths of its load | all leave at once. Its leaders are lost for certain, so this needs no room | the targets with a margin of spare CPU, or else any |
 //! | was not saturated, and its node has fallen silent while a target's has not | the same, because that node's agent starves too | the same |
 //! | has a load that fits into the spare CPU of a target | all leave at once | the targets into which it fits. One client may cause the whole load, so their sum does not count |
 //! | none of these, and a target has a margin of spare CPU | leave in turn, node by node, until it is on time or the margins are gone. The more room there is, the faster they leave | the targets with a margin |
@@ -68,8 +68,9 @@ pub(super) fn needs_fresh_figures(all: &[Assessment]) -> bool {
 /// Whether a failing `/readyz` or packet loss may be only a symptom of the apiserver's own load.
 pub(super) fn explains_symptoms(endpoint: &Assessment) -> bool {
     let (pings, strain) = (&endpoint.pings, &endpoint.strain);
-    let has_backlog =
-        pings.is_slow() && !strain.has_loss && pings.unanswered() * PING_INTERVAL < SYMPTOM_TIME;
+    let has_backlog = pings.delayed_of_last(2 * FAULT_INTERVALS) >= FAULT_INTERVALS
+        && !strain.has_loss
+        && pings.unanswered() * PING_INTERVAL < SYMPTOM_TIME;
     strain.is_saturated() && (strain.symptom_time < SYMPTOM_TIME || has_backlog)
 }
 
