@@ -157,6 +157,7 @@ impl Agent {
             gossip: gossip.clone(),
             news,
             pause: pause.clone(),
+            was_paused: false,
             learnt,
             counters: counters.clone(),
             timeline: timeline.clone(),
@@ -228,7 +229,7 @@ impl Agent {
     /// # Errors
     /// This node cannot sign the order. The text says why.
     pub fn pause(&self, seconds: u32) -> Result<(), &'static str> {
-        self.shared.pause_for(seconds)
+        self.shared.pause_for(seconds).map(drop)
     }
 
     /// Returns the function that takes the samples of the CPU of this node's apiserver.
@@ -299,6 +300,17 @@ impl Agent {
     /// Stops in an orderly way: tells the other nodes, serves until the drain ends, then closes.
     /// Cancelling `force` ends the drain at once.
     pub async fn stop(self, force: CancellationToken) {
+        let open = self
+            .shared
+            .proxy
+            .stats()
+            .upstreams
+            .values()
+            .map(|counts| counts.open)
+            .sum();
+        if open > 0 {
+            self.shared.record(ActionKind::Stopped, open);
+        }
         let leave = async {
             if let Some(gossip) = self.shared.gossip.get() {
                 tokio::select! {

@@ -19,7 +19,7 @@ use crate::admin::{self, Unavailable};
 use crate::config::{Config, Listen};
 use crate::engine::event::CpuSample;
 use crate::engine::{Event, Moment, Routing};
-use crate::gossip::{ActionKind, Gossip, Keyring, Pause};
+use crate::gossip::{ActionKind, Gossip, Pause};
 use crate::names::Unresolved;
 use crate::protection::verdict::Finding;
 use crate::proxy::Proxy;
@@ -147,13 +147,15 @@ impl SharedState {
         }
     }
 
-    pub(crate) fn pause_for(&self, seconds: u32) -> Result<(), &'static str> {
-        let config = self.config.load();
-        if !config.is_control_plane() {
+    /// Returns the generation of the order.
+    pub(crate) fn pause_for(&self, seconds: u32) -> Result<u32, &'static str> {
+        let gossip = self
+            .gossip
+            .get()
+            .ok_or("gossip does not run on this node, so no other node would hear the order")?;
+        if !self.config.load().is_control_plane() {
             return Err("this node is a worker; run the command on a control-plane node");
-        } else if self.gossip.get().is_none() {
-            return Err("gossip does not run on this node, so no other node would hear the order");
-        } else if !config.keyring().is_some_and(Keyring::can_sign) {
+        } else if !gossip.survey(|survey| survey.own.has_signing_keyring) {
             return Err(
                 "this node lacks the signing keyring; run the command on another control-plane node",
             );
@@ -161,7 +163,7 @@ impl SharedState {
         let wall = self.world.wall.unix_seconds();
         self.pause
             .send_modify(|pause| pause.give(Instant::now(), wall, seconds));
-        Ok(())
+        Ok(self.pause.borrow().order(Instant::now()).generation)
     }
 
     /// For how long resets are still paused; [`None`] if they are not.

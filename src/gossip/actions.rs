@@ -14,6 +14,8 @@ use crate::support::metrics::label_values;
 pub(super) const MAX_ACTIONS: usize = 12;
 /// How long actions and the entries of the [journal](super::journal) are kept.
 pub(super) const RETENTION: Duration = Duration::from_hours(24);
+/// What lasts longer becomes a new action, so that it stays among the recent events.
+const LONGEST_ACTION: Duration = Duration::from_mins(5);
 
 label_values! {
     /// The order is part of the format of gossip, so add only at the end.
@@ -34,6 +36,8 @@ label_values! {
         LostHandover = "lost_handover",
         EvictionsOff = "evictions_off",
         EvictionsOn = "evictions_on",
+        /// The agent has stopped with open connections, and without a successor.
+        Stopped = "stopped",
     }
 }
 
@@ -94,7 +98,9 @@ pub(super) struct Actions {
 impl Actions {
     pub(super) fn add(&mut self, now: Instant, subject: Subject, connections: u32) {
         let goes_on = |kept: &Kept| {
-            kept.action.subject == subject && now < kept.changed + subject.longest_gap()
+            kept.action.subject == subject
+                && now < kept.changed + subject.longest_gap()
+                && now < kept.began + LONGEST_ACTION
         };
         if !self.kept.iter().any(goes_on) {
             let last = self.kept.back().map_or(0, |kept| kept.action.number);

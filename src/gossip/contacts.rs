@@ -200,6 +200,18 @@ impl Contacts {
         self.next_round = self.next_round.min(earliest + spread);
     }
 
+    /// Reports once to each control-plane node that lacks this revision of the actions.
+    pub(super) fn report_now(&mut self, now: Instant, revision: u64) {
+        for contact in self.all.values_mut() {
+            if contact
+                .member()
+                .is_some_and(|member| member.revision < revision)
+            {
+                contact.ask(now, 1);
+            }
+        }
+    }
+
     /// Schedules reports: repeats unanswered ones, and starts the next periodic round if it is due.
     /// If a round starts, the following one is due about `interval` later.
     pub(super) fn tick(&mut self, now: Instant, interval: Duration) {

@@ -71,6 +71,7 @@ pub(crate) struct Survey<'a> {
     pub(crate) peers: Vec<Peer<'a>>,
     /// This agent has just started, so `peers` may lack nodes that have not contacted it yet.
     pub(crate) is_starting: bool,
+    pub(crate) is_paused: bool,
     pub(crate) isolation: Option<&'a Finding>,
 }
 

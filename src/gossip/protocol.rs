@@ -333,7 +333,9 @@ impl GossipProtocol {
         self.push(now, false);
     }
 
+    /// Also reports the actions that have no answer yet.
     pub(super) fn push_last(&mut self, now: Instant) {
+        self.contacts.report_now(now, self.actions.revision);
         self.serial += 1;
         self.push(now, true);
     }
@@ -403,6 +405,7 @@ impl GossipProtocol {
             own: &self.own,
             peers: peers::distinct(now, &self.own, members.chain(self.reporters.workers())),
             is_starting: now < self.started + interval + STARTING_MARGIN,
+            is_paused: self.is_paused,
             isolation: self.isolation.current(),
         }
     }

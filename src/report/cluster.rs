@@ -148,19 +148,21 @@ fn text(view: &ClusterView) -> Text {
     text
 }
 
-/// A note about the last ten minutes. It quotes what nodes have done, rather than what this one has seen.
+/// A note about the last ten minutes. It quotes the last thing that nodes have done, if there is one.
 fn recent_events(view: &ClusterView) -> Option<ClusterFinding> {
-    let mut recent = view
-        .events
-        .iter()
-        .filter(|event| event.ago_s <= RECENT_SECONDS);
-    let has_cut = |event: &&ClusterEvent| event.connections + event.in_pods > 0;
-    let event = recent.clone().find(has_cut).or(recent.next())?;
-    Some(ClusterFinding::note(format!(
-        "{} ago, {}. `prismesh events --since 10m` has all",
-        duration(event.ago_s),
-        event.marked_text()
-    )))
+    let recent = Vec::from_iter(
+        view.events
+            .iter()
+            .filter(|event| event.ago_s <= RECENT_SECONDS),
+    );
+    let is_action = |event: &&&ClusterEvent| !["ready", "not_ready"].contains(&event.kind.as_str());
+    let event = recent.iter().find(is_action).or(recent.first())?;
+    let more = match recent.len() {
+        1 => "",
+        _ => ". `prismesh events --since 10m` has more",
+    };
+    let (age, text) = (duration(event.ago_s), event.marked_text());
+    Some(ClusterFinding::note(format!("{age} ago, {text}{more}")))
 }
 
 fn apiserver_table(apiservers: &[&Apiserver]) -> Text {

@@ -39,6 +39,8 @@ pub(crate) mod policy_engine;
 /// How often to re-check this machine's addresses if the proxy listens on a wildcard address. An
 /// endpoint that has become local could make the proxy connect to itself.
 const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A new agent resets nothing until it has read the saved pause, but waits no longer than this.
+const PAUSE_READ_TIME: Duration = Duration::from_secs(1);
 
 /// Requests to the driver, the task that runs the policy engine.
 pub(super) enum Command {
@@ -92,6 +94,7 @@ pub(super) struct Driver {
     pub(super) gossip: Arc<OnceLock<Gossip>>,
     pub(super) news: watch::Sender<News>,
     pub(super) pause: watch::Sender<Pause>,
+    pub(super) was_paused: bool,
     pub(super) learnt: watch::Sender<Learnt>,
     pub(super) counters: Arc<Counters>,
     pub(super) timeline: Arc<Mutex<Timeline>>,
@@ -104,6 +107,9 @@ impl Driver {
     pub(super) async fn run(mut self) {
         let mut address_check = Instant::now();
         self.inputs.resolved.mark_unchanged();
+        if self.config.gossip.is_some() {
+            self.step(Event::PausedUntil(self.world.clock.now() + PAUSE_READ_TIME));
+        }
         self.configure_endpoints();
         loop {
             let deadline = self.world.clock.instant(self.engine.next_deadline());
@@ -206,9 +212,13 @@ impl Driver {
 
     fn follow_pause(&mut self) -> Event {
         let left = self.inputs.pause.borrow_and_update().left(Instant::now());
-        match left {
-            Some(left) => info!(seconds = left.as_secs(), "resets are paused"),
-            None => info!("resets are not paused"),
+        match (
+            left,
+            std::mem::replace(&mut self.was_paused, left.is_some()),
+        ) {
+            (Some(left), _) => info!(seconds = left.as_secs(), "resets are paused"),
+            (None, true) => info!("the pause is over"),
+            (None, false) => {}
         }
         if let Some(gossip) = self.gossip.get() {
             gossip.follow_pause();

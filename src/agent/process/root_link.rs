@@ -44,7 +44,7 @@ pub(crate) enum Request {
     Report(Box<RootReport>),
     /// Sent only to an agent that [takes them](AgentReport::takes_cpu_samples).
     CpuSample(CpuSample),
-    /// Zero seconds end a pause. The answer is a `Result` with the reason for a refusal.
+    /// Zero seconds end a pause. The answer is a `Result` with the order's generation, or the reason for a refusal.
     Pause {
         seconds: u32,
     },

@@ -29,7 +29,7 @@ pub(crate) async fn follow(
     cluster: String,
     pause: watch::Sender<Pause>,
 ) {
-    let mut changes = pause.subscribe();
+    let (mut changes, mut has_other_format) = (pause.subscribe(), false);
     match read(&*world.store, path)
         .await
         .as_deref()
@@ -41,19 +41,25 @@ pub(crate) async fn follow(
             pause.send_if_modified(|pause| pause.restore(Instant::now(), saved.order));
         }
         Ok(Err(error @ Undecodable::UnknownFormat { .. })) => {
-            return warn!(path = %path.display(), "no pause is saved: the file {error}");
+            warn!(path = %path.display(), "no pause is saved: the file {error}");
+            has_other_format = true;
         }
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             warn!(path = %path.display(), %error, "a saved pause is ignored");
         }
         _ => {}
     }
-    while changes.changed().await.is_ok() {
+    // The driver waits for this, also if nothing was saved.
+    pause.send_modify(|_| {});
+    while !has_other_format && changes.changed().await.is_ok() {
         let saved = Saved {
             cluster: cluster.clone(),
             at: world.wall.unix_seconds(),
             order: changes.borrow_and_update().order(Instant::now()),
         };
+        if saved.order.generation == 0 {
+            continue;
+        }
         let json = serde_json::to_vec_pretty(&saved).expect("a string and numbers");
         // Ignore errors: `store` logs and retries failed writes.
         let _ = world.store.write(path, &json).await;

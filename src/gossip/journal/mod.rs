@@ -74,8 +74,10 @@ pub(crate) struct Entry {
     pub(crate) began: Instant,
     /// When the last of its actions began.
     latest: Instant,
-    /// The number of live nodes when the entry was made.
+    /// The most nodes that were live when one joined the entry.
     cluster_size: u32,
+    /// It began before this journal, so nodes that have restarted since are missing.
+    is_partial: bool,
     /// This node's name, and its share.
     own: Option<(String, Share)>,
     reported: BTreeMap<Box<str>, Share>,
@@ -122,6 +124,8 @@ pub(crate) struct Journal {
     /// The servers whose last entry says that they are not ready.
     unready: BTreeSet<String>,
     pub(super) cluster_size: u32,
+    /// The time of the first tick.
+    started: Option<Instant>,
 }
 
 impl Journal {
@@ -192,6 +196,7 @@ impl Journal {
         share.add(actor.instance, action);
         if before != (entry.own.is_some(), entry.reported.len()) {
             entry.unlogged = Some(now);
+            entry.cluster_size = entry.cluster_size.max(self.cluster_size);
             self.limit();
         }
     }
@@ -203,6 +208,7 @@ impl Journal {
             began,
             latest: began,
             cluster_size: self.cluster_size,
+            is_partial: self.started.is_none_or(|started| began < started),
             own: None,
             reported: BTreeMap::new(),
             unlogged: None,
@@ -230,12 +236,18 @@ impl Journal {
 
     /// Logs the entries that have settled, and forgets old ones. Call it once a second.
     pub(super) fn tick(&mut self, now: Instant) {
+        self.started.get_or_insert(now);
         self.entries.retain(|entry| now < entry.latest + RETENTION);
         for entry in &mut self.entries {
             if entry.unlogged.is_some_and(|at| now >= at + SETTLING_TIME) && entry.has_effect() {
                 entry.unlogged = None;
-                let (ago_s, reported) = ((now - entry.began).as_secs(), entry.is_reported());
-                info!(text = entry.to_string(), ago_s, reported, "cluster event");
+                let (text, ago_s) = (entry.to_string(), (now - entry.began).as_secs());
+                // The log limits each statement by itself, so reports do not displace this node's lines.
+                if entry.own.is_some() {
+                    info!(text, ago_s, reported = entry.is_reported(), "cluster event");
+                } else {
+                    info!(text, ago_s, reported = true, "cluster event");
+                }
             }
         }
     }

@@ -55,6 +55,7 @@ impl Entry {
                 format!("the agent on {who} started after a crash or a loss of power")
             }
             ActionKind::LostHandover => format!("a restart of the agent on {who} cut its clients"),
+            ActionKind::Stopped => format!("the agent on {who} stopped, and cut its clients"),
             ActionKind::EvictionsOff => format!("`evict` is false on {who}"),
             ActionKind::EvictionsOn => format!("`evict` is true again on {who}"),
         };
@@ -66,7 +67,11 @@ impl Entry {
             [0, in_pods] => format!(": {} in pods", connections(in_pods)),
             [count, in_pods] => format!(": {}, and {in_pods} in pods", connections(count)),
         };
-        if subject.kind == ActionKind::Evicted && count == 1 && self.cluster_size > 1 {
+        if subject.kind == ActionKind::Evicted
+            && count == 1
+            && self.cluster_size > 1
+            && !self.is_partial
+        {
             text += ". No other node left it for that reason";
         }
         text

@@ -114,3 +114,33 @@ async fn reports_do_not_displace_what_the_node_has_seen_and_done() {
     journal.tick(now + Duration::from_hours(24));
     assert!(journal.entries().is_empty());
 }
+
+#[tokio::test(crate = "lab::virtual_time")]
+async fn a_node_reports_its_last_actions_as_it_stops() {
+    let lan = Lan::new();
+    let (control_plane, worker) = lan.cluster().await;
+    worker.gossip.record(ActionKind::Stopped.into(), 4);
+    worker.gossip.leave().await;
+    sleep(secs(1)).await;
+    assert_eq!(
+        control_plane[1].events(),
+        ["the agent on node-9 stopped, and cut its clients: 4 connections"]
+    );
+}
+
+#[tokio::test(crate = "lab::virtual_time")]
+async fn resets_that_go_on_keep_a_recent_entry() {
+    let lan = Lan::new();
+    let (control_plane, worker) = lan.cluster().await;
+    for _ in 0..180 {
+        worker.gossip.record(eviction(3), 1);
+        sleep(secs(10)).await;
+    }
+    control_plane[0].gossip.journal(|entries| {
+        assert!(entries.last().unwrap().began.elapsed() < secs(600));
+        assert_eq!(
+            entries.iter().map(|entry| entry.counts()[0]).sum::<u64>(),
+            180
+        );
+    });
+}

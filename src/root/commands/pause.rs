@@ -15,6 +15,7 @@ use crate::gossip::MAX_PAUSE;
 use crate::report::output::{Failure, Text, print_error};
 use crate::report::table::{duration, first_names, seconds};
 use crate::root::node::status::request;
+use crate::world::ANSWER_TIMEOUT;
 use crate::world::real::{Files, runtime};
 
 /// In a cluster of 5,000 nodes, a node takes up to 8 s to confirm, and longer if a datagram is lost.
@@ -68,19 +69,25 @@ impl AgentOptions {
                     sources.merge(&Files).await?.state_dir.unwrap_or_default().into()
                 }
             };
-            let answer: Result<(), String> = request(&directory, &Request::Pause { seconds })
+            let answer: Result<u32, String> = request(&directory, &Request::Pause { seconds })
                 .await
-                .context("run this as root on a control-plane node whose agent has gossip, and is of this version")?;
-            answer.map_err(|refusal| anyhow!(refusal))?;
-            wait_for_nodes(&directory).await
+                .context("run this as root on a control-plane node with gossip and this version; give --state-dir if the agent has that flag")?;
+            let generation = answer.map_err(|refusal| anyhow!(refusal))?;
+            wait_for_nodes(&directory, generation, seconds).await
         })
     }
 }
 
-async fn wait_for_nodes(directory: &Path) -> Result<(), Failure> {
-    let deadline = Instant::now() + CONFIRMATION_TIMEOUT;
+async fn wait_for_nodes(directory: &Path, generation: u32, seconds: u32) -> Result<(), Failure> {
+    let began = Instant::now();
+    let deadline = began + CONFIRMATION_TIMEOUT;
     let (status, missing) = loop {
+        // Of two orders with one generation, the shorter one wins.
         let status: Status = request(directory, &Request::Status).await?;
+        let least = f64::from(seconds) - (began.elapsed() + ANSWER_TIMEOUT).as_secs_f64();
+        if status.pause_generation != generation || status.paused_s.unwrap_or(0.0) < least {
+            return Err(anyhow!("an order of another node has overruled this one; see `prismesh events`, and repeat the command").into());
+        }
         let missing = missing_confirmations(&status);
         if missing.is_none() || Instant::now() >= deadline {
             break (status, missing);
@@ -109,6 +116,7 @@ async fn wait_for_nodes(directory: &Path) -> Result<(), Failure> {
              `prismesh resume` ends the pause.",
             duration(left)
         ),
+        None if seconds > 0 => format!("The pause has expired already, on {nodes}."),
         None => format!("Resets are resumed on {nodes}."),
     })
     .print()?;

@@ -106,6 +106,8 @@ pause_and_events() {
     [[ $(count_events connected $workers) == "$before" ]]
     prints 'Resets are paused' on cp-3 prismesh status --cluster
     follow cp-2 incidents#end-a-pause
+    # The next hang must be another fault.
+    sleep 30
     recover
     hang
     within 30 prints "resumed.* of 5 nodes left $victim \(dead\): .* in pods" events

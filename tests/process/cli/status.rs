@@ -38,9 +38,9 @@ verdict  degraded: no CA; set one
 fn peers_lists_the_other_nodes() {
     let shown = out(&Directory::new().run(&format!("peers --admin {}", admin("200 OK", STATUS))));
     let expected = "\
-NAME  ROLE           ADDRESS         STATE      VERSION
-cp1   control-plane  10.0.0.11:7447  ready      0.1.0
-w2    worker         10.0.0.21:7447  away 30 s  0.1.0
+NAME  ROLE           ADDRESS         STATE
+cp1   control-plane  10.0.0.11:7447  ready
+w2    worker         10.0.0.21:7447  away 30 s
 The cluster has about 5 nodes. Run this on a control-plane node to see all.
 ";
     assert_eq!(shown, expected);

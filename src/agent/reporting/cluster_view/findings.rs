@@ -107,9 +107,13 @@ impl<'a> Findings<'a> {
         if record.holds_evictions {
             add(Trait::HoldsEvictions);
         }
-        let order = self.survey.own.pause;
-        if order.generation > 0 && record.pause.generation != order.generation {
-            add(Trait::OtherOrder);
+        // A node that has never heard of a pause need not hear of its end.
+        let generation = record.pause.generation;
+        if generation != self.survey.own.pause.generation
+            && (self.survey.is_paused || generation > 0)
+        {
+            let group = self.groups.entry(Trait::OtherOrder).or_default();
+            group.add(&record.name, false);
         }
     }
 

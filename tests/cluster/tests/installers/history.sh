@@ -4,18 +4,21 @@
 # serve MACHINE NAMES [EXTENSION]: restarts this apiserver with a certificate of its own.
 serve() {
     certificate "serving-$1" /CN=kube-apiserver -CA ca.crt -CAkey ca.key -addext "subjectAltName=$2" -addext "${3-basicConstraints=CA:false}"
-    running=''
     start_apiserver "$1" "--tls-cert-file=/shared/serving-$1.crt" "--tls-private-key-file=/shared/serving-$1.key"
 }
 
-serve_own_address() { serve "$1" "IP:$(address "$1"),$2"; }
+# serve_all NAMES [EXTENSION]: each certificate also covers its own apiserver's address. The next part restarts the apiservers.
+serve_all() {
+    running=''
+    for node in $control_planes; do serve "$node" "IP:$(address "$node"),$1" "${@:2}"; done
+}
 
 remedy_of() { on "$1" prismesh status --json | jq -r --arg text "$2" '.verdict.findings[] | select(tostring | contains($text)) | .remedy'; }
 
 late-load-balancer() {
     step "The load balancer came later, and the ConfigMaps still name cp-1"
     apiservers 6443
-    each "$control_planes" serve_own_address IP:10.88.0.10,IP:10.96.0.1,DNS:kubernetes,DNS:kubernetes.default.svc
+    serve_all IP:10.88.0.10,IP:10.96.0.1,DNS:kubernetes,DNS:kubernetes.default.svc
     each "$nodes" kubeadm_node
     publish_for_kube_proxy 10.88.0.11:6443
     publish_cluster_info 10.88.0.11:6443
@@ -40,13 +43,13 @@ late-load-balancer() {
 other-names() {
     step "The certificates lack kubernetes and kubernetes.default.svc"
     kubeadm_layout
-    each "$control_planes" serve_own_address IP:10.88.0.10
+    serve_all IP:10.88.0.10
     enable_nodes_with
     outlasts_load_balancer $nodes
 
     step "A certificate with CA:TRUE gets its cause and its remedy"
     clean_up
-    each "$control_planes" serve "IP:10.88.0.10,IP:10.88.0.11,IP:10.88.0.12" basicConstraints=CA:true
+    serve_all IP:10.88.0.10 basicConstraints=CA:true
     kubeadm_node worker-1
     request worker-1 "$endpoint"
     refuses worker-1 'CA:TRUE.*CA:FALSE'
@@ -154,26 +157,4 @@ careful-disable() {
     fails_with 'Connection timed out' on worker-1 'PATH=/run/broken:$PATH prismesh disable --force'
     on worker-1 test -e $state/agent.yaml
     becomes worker-1 protected
-}
-
-# Prints the milliseconds from the loss of etcd at cp-1 until worker-1 evicts its clients.
-time_lost_etcd() {
-    local began rule="OUTPUT -p tcp --dport 2379 -j DROP"
-    on worker-1 systemctl restart prismesh
-    within 60 ready_apiservers worker-1 2
-    all_gossip
-    began=$(date +%s%3N)
-    on cp-1 iptables -I "$rule"
-    timeout 30 bash -c "until '$here/on' worker-1 'prismesh status --json' | grep -q etcd; do sleep 0.1; done"
-    echo $(($(date +%s%3N) - began))
-    on cp-1 iptables -D "$rule"
-}
-
-second-etcd() {
-    step "A second etcd does not delay the news that the first is lost"
-    kubeadm_layout
-    enable_nodes_with
-    for _ in 1 2 3; do time_lost_etcd; done
-    apiservers 6443 "'--etcd-servers-overrides=/events#http://10.88.0.10:2379'"
-    for _ in 1 2 3; do time_lost_etcd; done
 }

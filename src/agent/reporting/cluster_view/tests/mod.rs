@@ -94,6 +94,7 @@ impl Cluster {
             own: &self.nodes[0].record,
             peers: peers.collect(),
             is_starting: self.is_starting,
+            is_paused: false,
             isolation: self.isolation.as_ref(),
         };
         build(
