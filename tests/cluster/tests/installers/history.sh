@@ -1,5 +1,5 @@
 # The parts of installers.sh about clusters that have a history, and about the worst hour.
-# shellcheck disable=SC2154 # The script that sources this file sets the variables.
+# shellcheck disable=SC2034,SC2154 # The script that sources this file sets and reads the variables.
 
 # serve MACHINE NAMES [EXTENSION]: restarts this apiserver with a certificate of its own.
 serve() {
