@@ -49,7 +49,7 @@ pub mod names {
 }
 
 pub mod probe {
-    pub use crate::probe::{TlsProber, Trust, dial, main_failed_check};
+    pub use crate::probe::{KeptConnections, TlsProber, Trust, dial, main_failed_check};
 }
 
 pub mod protection {

@@ -91,7 +91,7 @@ pub(super) enum Standing {
     #[default]
     Usual,
     /// The apiserver is saturated and still answers, and no other has room. So it ranks as if its pings
-    /// were on time, and its handshakes are not replayed.
+    /// and its `/readyz` were on time, and its handshakes are not replayed.
     KeepsClients,
     /// Clients are leaving another apiserver as slow, and must not go to this one. It ranks as slow.
     Avoided,
@@ -127,9 +127,21 @@ impl Assessment {
     /// The state that counts for new connections.
     pub(super) fn ranked_state(&self) -> HealthState {
         match self.standing {
+            Standing::KeepsClients if self.has_only_symptoms() => HealthState::Ready,
             Standing::KeepsClients => self.state_while_answering,
             Standing::Usual | Standing::Avoided => self.state,
         }
+    }
+
+    /// Whether `/readyz` fails in a way that a backlog explains. A start or a shutdown is not one.
+    fn has_only_symptoms(&self) -> bool {
+        use ApiserverState::{NoAnswer, WithoutEtcd};
+        self.state_while_answering == HealthState::NotReady
+            && matches!(self.readiness, Some(WithoutEtcd | NoAnswer))
+    }
+
+    fn ranks_as_recovering(&self) -> bool {
+        self.is_recovering && self.standing != Standing::KeepsClients
     }
 
     fn ranks_as_slow(&self) -> bool {
@@ -176,7 +188,7 @@ impl Assessment {
             is_silent: false,
             path: UpstreamPath::of(&self.entry.sources),
             is_slow: self.ranks_as_slow(),
-            is_recovering: self.is_recovering,
+            is_recovering: self.ranks_as_recovering(),
             locality: if self.entry.is_local() {
                 Locality::Local
             } else {
@@ -192,7 +204,7 @@ impl Assessment {
             self.ranked_state(),
             self.is_readiness_unknown(),
             self.ranks_as_slow(),
-            self.is_recovering,
+            self.ranks_as_recovering(),
         )
     }
 

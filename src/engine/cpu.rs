@@ -15,9 +15,10 @@ const RECENT_TIME: Duration = Duration::from_secs(3);
 const MEAN_TIME: Duration = Duration::from_secs(30);
 /// Without a sample for this long, a node has no figures.
 const SAMPLE_LIFETIME: Duration = Duration::from_secs(4);
-/// With this percentage of its capacity spare, an apiserver can take the clients of a few nodes. With
-/// less, it is saturated.
-const MARGIN_PERCENT: u64 = 10;
+/// If its load leaves this percentage of its capacity, an apiserver can take the clients of a node.
+const MARGIN_PERCENT: u64 = 7;
+/// With less than this percentage of its capacity spare, it is saturated.
+const SATURATED_PERCENT: u64 = 10;
 /// An apiserver that uses less than its limit divided by this is crowded out by other processes. Its own
 /// work also keeps etcd and the kernel busy, so it need not use most of the limit itself.
 const CROWDED_DIVISOR: u32 = 4;
@@ -57,7 +58,7 @@ impl Cpu {
     /// Whether the apiserver's own work leaves it no spare CPU.
     pub(super) fn is_saturated(self) -> bool {
         self.used > self.limit / CROWDED_DIVISOR
-            && !self.is_margin(self.spare)
+            && !self.is_at_least(self.spare, SATURATED_PERCENT)
             && !self.has_fallen()
     }
 
@@ -67,11 +68,11 @@ impl Cpu {
     }
 
     pub(super) fn has_margin(self) -> bool {
-        self.is_margin(self.room())
+        self.is_at_least(self.room(), MARGIN_PERCENT)
     }
 
-    fn is_margin(self, cpu: u32) -> bool {
-        cpu > 0 && 100 * u64::from(cpu) >= MARGIN_PERCENT * u64::from(self.capacity())
+    fn is_at_least(self, cpu: u32, percent: u64) -> bool {
+        cpu > 0 && 100 * u64::from(cpu) >= percent * u64::from(self.capacity())
     }
 
     /// Whether this apiserver could do all the work of `other` too.
@@ -105,11 +106,15 @@ impl CpuMeter {
         self.serial = self.serial.wrapping_add(1);
         self.sampled = now;
         let used = self.mean(RECENT_TIME, |sample| sample.used);
+        let limit = self.mean(RECENT_TIME, |sample| sample.limit);
+        let spare = self.mean(RECENT_TIME, |sample| sample.spare);
         self.cpu = Some(Cpu {
             used,
             load: used.max(self.mean(MEAN_TIME, |sample| sample.used)),
-            spare: self.mean(RECENT_TIME, |sample| sample.spare),
-            limit: self.mean(RECENT_TIME, |sample| sample.limit),
+            // The kernel counts in ticks. A sample that is too low shows spare CPU, and one that is too
+            // high cannot show less than none.
+            spare: spare.min(limit.saturating_sub(used)),
+            limit,
             serial: self.serial,
         });
     }
@@ -175,6 +180,15 @@ mod tests {
             let cpu = play(runs).0.cpu().unwrap();
             assert_eq!((cpu.used, cpu.load, cpu.spare), expected, "{runs:?}");
         }
+    }
+
+    #[test]
+    fn samples_that_jitter_around_the_limit_show_no_spare_cpu() {
+        let (meter, _) = play(&[(1, 1_700, 300), (2, 2_150, 0)]);
+        assert_eq!(
+            meter.cpu().map(|cpu| (cpu.used, cpu.spare)),
+            Some((2_000, 0))
+        );
     }
 
     #[test]

@@ -264,7 +264,7 @@ pub enum Certificate {
     Rejected,
 }
 
-/// A new connection to open: for `GET /readyz`, or for pings.
+/// An order for `GET /readyz`, or for a connection for pings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProbeRequest {
     pub endpoint: Endpoint,
@@ -283,6 +283,8 @@ pub struct ProbeLimits {
     pub handshake: Duration,
     /// From sending the request to receiving the response headers.
     pub answer: Duration,
+    /// The connection of an earlier probe serves instead of a new one until it is this old.
+    pub reuse: Duration,
 }
 
 impl ProbeLimits {
@@ -292,6 +294,13 @@ impl ProbeLimits {
         dial: super::policy::DIAL_TIMEOUT,
         handshake: Duration::from_secs(3),
         answer: Duration::from_secs(5),
+        reuse: Duration::ZERO,
+    };
+    /// For a node's own apiserver while it is saturated. A handshake costs it ten times as much as the
+    /// answer. In return, the node hears later if only new connections fail.
+    pub(super) const OF_SPARING_PROBES: ProbeLimits = ProbeLimits {
+        reuse: Duration::from_secs(10),
+        ..ProbeLimits::OF_PROBES
     };
     /// The timeouts for opening a ping connection.
     pub(super) const OF_PINGS: ProbeLimits = ProbeLimits {
@@ -305,6 +314,7 @@ impl ProbeLimits {
             dial: each,
             handshake: each,
             answer: each,
+            reuse: Duration::ZERO,
         }
     }
 }

@@ -480,7 +480,17 @@ impl Monitor {
             effects.push(Effect::Ping(self.endpoint, order));
         }
         if self.start_probe(now, context) {
-            effects.push(Effect::Probe(self.request(ProbeLimits::OF_PROBES)));
+            effects.push(Effect::Probe(self.request(self.probe_limits(now))));
+        }
+    }
+
+    fn probe_limits(&self, now: Moment) -> ProbeLimits {
+        // After a failed connection, only a new one can show the recovery.
+        let accepts = self.last_failure().is_none() && self.dials.was_last_accepted();
+        if self.entry.is_local() && accepts && self.strain.assess(now).is_saturated() {
+            ProbeLimits::OF_SPARING_PROBES
+        } else {
+            ProbeLimits::OF_PROBES
         }
     }
 

@@ -88,7 +88,14 @@ pub(super) fn route(
             && !is_too_early
             && best_tier.is_none_or(|best| tier <= best)
     });
-    rank(&eligible.map(Candidate::of).collect::<Vec<_>>())
+    let mut candidates = Vec::from_iter(eligible.map(Candidate::of));
+    // In an overload, round trips show backlogs, and all new connections would go to the shortest.
+    if candidates.iter().any(|candidate| candidate.keeps_clients) {
+        for candidate in &mut candidates {
+            candidate.rtt = candidate.rtt.map(|_| candidate.path_rtt);
+        }
+    }
+    rank(&candidates)
 }
 
 fn rank(candidates: &[Candidate]) -> (Routing, Vec<Score>) {

@@ -25,6 +25,8 @@ pub(super) struct Strain {
     pub(super) is_starved: bool,
     /// A ping to it was retransmitted recently.
     pub(super) has_loss: bool,
+    /// Two were. An overload alone causes a retransmission only now and then.
+    pub(super) has_repeated_loss: bool,
     /// For how long it has had a fault that an overload can also cause: a failing etcd check, a silent
     /// `/readyz`, unanswered pings, or packet loss.
     pub(super) symptom_time: Duration,
@@ -54,7 +56,8 @@ pub(super) struct StrainRecord {
     cpu: Option<Cpu>,
     received: Moment,
     is_starved: bool,
-    retransmitted: Option<Moment>,
+    /// The last two retransmissions. The newer is first.
+    retransmitted: [Option<Moment>; 2],
     symptom_since: Option<Moment>,
     /// The apiserver has worked since it last failed in another way than by being slow.
     may_have_clients: bool,
@@ -73,7 +76,8 @@ impl StrainRecord {
             cpu: self.cpu,
             cpu_age: now.since(self.received),
             is_starved: self.is_starved,
-            has_loss: self.has_loss(now),
+            has_loss: self.recent_losses(now) > 0,
+            has_repeated_loss: self.recent_losses(now) > 1,
             symptom_time: now.since(self.symptom_since.unwrap_or(now)),
             is_turn: self.ahead.is_some_and(|share| share <= 0.0),
             departure: self.left.map(|at| Departure {
@@ -84,8 +88,9 @@ impl StrainRecord {
         }
     }
 
-    fn has_loss(&self, now: Moment) -> bool {
-        self.retransmitted.is_some_and(|at| now < at + LOSS_MEMORY)
+    fn recent_losses(&self, now: Moment) -> usize {
+        let times = self.retransmitted.into_iter().flatten();
+        times.filter(|at| now < *at + LOSS_MEMORY).count()
     }
 
     /// `cpu` is what the apiserver's node says now. `fails_readyz` means a failing etcd check, or no
@@ -104,14 +109,14 @@ impl StrainRecord {
         // The verdict ends with the fault. Otherwise it would also apply to an overload that follows.
         self.is_starved &= pings.late_of_last(FAULT_INTERVALS) > 0;
         let is_silent = pings.unanswered() >= FAULT_INTERVALS;
-        let has_symptom = fails_readyz || is_silent || self.has_loss(now) && was_late;
+        let has_symptom = fails_readyz || is_silent || self.recent_losses(now) > 0 && was_late;
         self.ahead = self.ahead.filter(|_| was_late || has_symptom);
         self.symptom_since = has_symptom.then(|| self.symptom_since.unwrap_or(now));
         self.is_explained &= has_symptom || pings.late_of_last(CALM_INTERVALS) > 0;
     }
 
     pub(super) fn note_retransmission(&mut self, now: Moment) {
-        self.retransmitted = Some(now);
+        self.retransmitted = [Some(now), self.retransmitted[0]];
     }
 
     pub(super) fn note_starvation(&mut self) {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
+use futures_util::future::Fuse;
 use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper::client::conn::http1;
 use hyper::header::{ACCEPT, AUTHORIZATION, HOST, HeaderValue, USER_AGENT};
@@ -47,39 +48,51 @@ pub(super) struct Answer {
     pub(super) failed_check: Option<String>,
 }
 
-/// Asks for the readiness, and closes the connection after the answer.
-pub(super) async fn get_readyz(
-    stream: impl AsyncRead + AsyncWrite + Unpin,
-    probe: &ProbeRequest,
-    authorization: Option<HeaderValue>,
-) -> Result<Answer, ProbeOutcome> {
-    let (mut sender, connection) = http1::Builder::new()
-        .max_buf_size(MAX_HEAD_BYTES)
-        .handshake(TokioIo::new(stream))
-        .await
-        .map_err(|error| outcome::of_http1(&error))?;
+/// An HTTP/1.1 connection for probes. It makes progress only during one.
+pub(super) struct Http1<S: AsyncRead + AsyncWrite> {
+    sender: http1::SendRequest<Empty<Bytes>>,
+    connection: Fuse<http1::Connection<TokioIo<S>, Empty<Bytes>>>,
+}
 
-    let mut answer = pin!(async {
-        let mut get = async |path| get(&mut sender, path, probe, authorization.clone()).await;
-        let (mut status, mut body) = get(WITHOUT_OVERRIDES).await?;
-        if status == StatusCode::OK && body.contains("[+]etcd-override-0 excluded") {
-            (status, body) = get("/readyz").await?;
-        }
-        Ok(Answer {
-            status,
-            // Only a 500 lists failed checks.
-            failed_check: main_failed_check(body.as_bytes())
-                .filter(|_| status == StatusCode::INTERNAL_SERVER_ERROR),
-        })
-    });
-    let ended = tokio::select! {
-        biased;
-        ended = connection => ended,
-        answer = &mut answer => return answer,
-    };
-    // If the request fails, prefer the connection's error, which is more specific.
-    let precise = ended.err().map(|error| outcome::of_http1(&error));
-    answer.await.map_err(|error| precise.unwrap_or(error))
+impl<S: AsyncRead + AsyncWrite + Unpin> Http1<S> {
+    pub(super) async fn over(stream: S) -> Result<Http1<S>, ProbeOutcome> {
+        let (sender, connection) = http1::Builder::new()
+            .max_buf_size(MAX_HEAD_BYTES)
+            .handshake(TokioIo::new(stream))
+            .await
+            .map_err(|error| outcome::of_http1(&error))?;
+        let connection = connection.fuse();
+        Ok(Http1 { sender, connection })
+    }
+
+    pub(super) async fn get_readyz(
+        &mut self,
+        probe: &ProbeRequest,
+        authorization: Option<HeaderValue>,
+    ) -> Result<Answer, ProbeOutcome> {
+        let Http1 { sender, connection } = self;
+        let mut answer = pin!(async {
+            let mut get = async |path| get(sender, path, probe, authorization.clone()).await;
+            let (mut status, mut body) = get(WITHOUT_OVERRIDES).await?;
+            if status == StatusCode::OK && body.contains("[+]etcd-override-0 excluded") {
+                (status, body) = get("/readyz").await?;
+            }
+            Ok(Answer {
+                status,
+                // Only a 500 lists failed checks.
+                failed_check: main_failed_check(body.as_bytes())
+                    .filter(|_| status == StatusCode::INTERNAL_SERVER_ERROR),
+            })
+        });
+        let ended = tokio::select! {
+            biased;
+            ended = connection => ended,
+            answer = &mut answer => return answer,
+        };
+        // If the request fails, prefer the connection's error, which is more specific.
+        let precise = ended.err().map(|error| outcome::of_http1(&error));
+        answer.await.map_err(|error| precise.unwrap_or(error))
+    }
 }
 
 /// Returns the status, and the list of checks if that arrives in time.

@@ -9,7 +9,7 @@
 //! - If this node lacks the resources for a probe, the outcome is [`ProbeOutcome::LocalError`],
 //!   which says nothing about the endpoint.
 //!
-//! Each probe uses a new connection. Its ClientHello is as large as client-go's, so that a network
+//! Most probes use a new connection. Its ClientHello is as large as client-go's, so that a network
 //! that drops large packets fails probes as well as clients. The `engine` module schedules probes
 //! and interprets their outcomes.
 
@@ -17,6 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::time::Instant;
 use tokio_rustls::client::TlsStream;
 
 use crate::engine::Endpoint;
@@ -29,6 +30,7 @@ mod chain_limit;
 mod dial;
 mod http;
 mod inspection;
+mod kept;
 mod outcome;
 mod read_limit;
 mod refusals;
@@ -40,8 +42,9 @@ mod verify;
 
 pub use dial::dial;
 pub use http::main_failed_check;
-use http::{HTTP1, HTTP2, Http2Pings};
+use http::{HTTP1, HTTP2, Http1, Http2Pings};
 pub(crate) use inspection::Inspection;
+pub use kept::KeptConnections;
 pub(crate) use outcome::tls_rejection;
 use read_limit::LimitedStream;
 use refusals::Refusals;
@@ -61,6 +64,7 @@ pub struct TlsProber {
     net: Arc<dyn Net>,
     clock: Clock,
     state: Mutex<State>,
+    kept: KeptConnections<Connection>,
     /// For the verification of unknown chains. tokio's mutex is fair, so it is also their queue.
     apiserver_budget: tokio::sync::Mutex<Budget>,
     /// A queue of their own, so that the owner of a load balancer's name cannot delay apiservers.
@@ -73,6 +77,13 @@ struct State {
     /// rustls limits a chain to 64 KiB.
     certificates: BTreeMap<Endpoint, Chain>,
     refusals: Refusals,
+}
+
+struct Connection {
+    http: Http1<TlsStream<LimitedStream>>,
+    /// What has verified the certificate.
+    trust: Arc<Trust>,
+    certificate: Certificate,
 }
 
 /// The result of one `GET /readyz`.
@@ -93,6 +104,7 @@ impl TlsProber {
             net,
             clock,
             state: Mutex::new(state),
+            kept: KeptConnections::default(),
             apiserver_budget: tokio::sync::Mutex::default(),
             load_balancer_budget: tokio::sync::Mutex::default(),
         }
@@ -177,16 +189,40 @@ impl TlsProber {
     }
 
     async fn get_readyz(&self, request: &ProbeRequest) -> Result<Exchange, ProbeOutcome> {
+        if let Some((opened, connection)) = self.kept.take(request) {
+            let exchange = self.ask(request, opened, connection).await;
+            // The server may have closed the connection. Only a new one shows what clients get.
+            if matches!(exchange, Ok(_) | Err(ProbeOutcome::AnswerTimedOut)) {
+                return exchange;
+            }
+        }
         let (stream, _) = dial(&*self.net, request).await?;
-        let (trust, endpoint) = (self.trust(), request.endpoint);
+        let trust = self.trust();
         let (stream, certificate) = self.handshake(stream, request, &trust, &[HTTP1]).await?;
-        let token = trust.token_for(&certificate);
+        let connection = Connection {
+            http: Http1::over(stream).await?,
+            trust,
+            certificate,
+        };
+        self.ask(request, Instant::now(), connection).await
+    }
+
+    async fn ask(
+        &self,
+        request: &ProbeRequest,
+        opened: Instant,
+        mut connection: Connection,
+    ) -> Result<Exchange, ProbeOutcome> {
+        let (endpoint, trust) = (request.endpoint, connection.trust.clone());
+        let token = trust.token_for(&connection.certificate);
+        let expired = connection.certificate == Certificate::Expired;
         let wants_token = self.state.lock().refusals.wants_token(endpoint);
         let authorization = match token {
             Some(token) if wants_token => Some(token.clone()),
             _ => None,
         };
-        let answer = http::get_readyz(stream, request, authorization).await?;
+        let answer = connection.http.get_readyz(request, authorization).await?;
+        self.kept.keep(request, opened, connection);
 
         let refusals = &mut self.state.lock().refusals;
         refusals.expire(REFUSAL_LIFETIME);
@@ -197,7 +233,6 @@ impl TlsProber {
             None => refusals.forget(endpoint),
         }
         let code = answer.status.as_u16();
-        let expired = certificate == Certificate::Expired;
         Ok(Exchange {
             outcome: ProbeOutcome::Status { code, expired },
             failed_check: answer.failed_check,
@@ -246,6 +281,7 @@ impl Prober for TlsProber {
     }
 
     fn forget(&self, endpoint: Endpoint) {
+        self.kept.forget(endpoint);
         let mut state = self.state.lock();
         state.certificates.remove(&endpoint);
         state.refusals.forget(endpoint);

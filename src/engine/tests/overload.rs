@@ -1,5 +1,7 @@
 //! Tests how the figures of the apiservers' CPU decide whether clients leave a slow apiserver.
 
+use std::collections::BTreeSet;
+
 use super::evictions::FAILOVER_TIME;
 use super::*;
 
@@ -305,5 +307,79 @@ fn a_backlog_explains_its_symptoms_for_as_long_as_it_lasts() {
             play(&mut node, [FULL; 3], 20);
         }
         assert_eq!(node.first_eviction(), None, "{state:?}");
+    }
+}
+
+#[test]
+fn a_single_retransmission_does_not_end_the_excuse_of_a_backlog() {
+    for (retransmissions, leaves) in [(1, false), (2, true)] {
+        let mut node = node_with(1, [FULL; 3]);
+        node.set(1, LATE);
+        node.announce(1, ApiserverState::WithoutEtcd);
+        play(&mut node, [FULL; 3], 40);
+        for _ in 0..retransmissions {
+            let answer = PingEvent::Answered {
+                took: secs(1),
+                was_retransmitted: true,
+            };
+            node.handle(Event::Ping(apiserver(1), answer));
+            play(&mut node, [FULL; 3], 2);
+        }
+        play(&mut node, [FULL; 3], 15);
+        assert_eq!(has_left(&node, 1), leaves, "{retransmissions}");
+    }
+}
+
+#[test]
+fn new_connections_do_not_all_follow_the_shortest_backlog() {
+    use ApiserverState::{NoAnswer, NotReady, Ready, WithoutEtcd};
+    for (status, expected) in [
+        (Ready, &[1, 2, 3][..]),
+        (WithoutEtcd, &[1, 2, 3]),
+        (NoAnswer, &[1, 2, 3]),
+        (NotReady, &[2, 3]),
+    ] {
+        let mut node = node_with(1, [FULL; 3]);
+        node.set(1, LATE);
+        node.set(2, Server::Slow(Duration::from_millis(80)));
+        node.announce(1, status);
+        play(&mut node, [FULL; 3], 15);
+        let preferred = Vec::from_iter(node.routing().preferred());
+        let expected = Vec::from_iter(expected.iter().copied().map(apiserver));
+        assert_eq!(preferred, expected, "{status:?}");
+    }
+}
+
+#[test]
+fn a_node_spares_its_apiserver_the_handshakes_of_probes_only_while_it_is_saturated() {
+    let mut node = Harness::new(&[1, 2]);
+    node.configure(Source::Local, &[1]);
+    for (used, server, reuses) in [
+        (500, Server::Status(200), false),
+        (1_000, Server::Status(200), true),
+        (1_000, Server::Closing, false),
+    ] {
+        node.set(1, server);
+        for second in 0..30 {
+            if second == 5 {
+                node.effects.clear();
+            }
+            node.push_cpu(2, [1_000, 1_000, 0]);
+            let (limit, used) = (secs(1), Duration::from_millis(used));
+            node.handle(Event::CpuSampled(CpuSample {
+                period: secs(1),
+                used,
+                spare: limit.saturating_sub(used),
+                limit,
+            }));
+            node.run_for(secs(1));
+        }
+        let probes = node.effects.iter().filter_map(|(_, effect)| match effect {
+            Effect::Probe(probe) => Some((probe.endpoint, !probe.limits.reuse.is_zero())),
+            _ => None,
+        });
+        let mut kinds = BTreeSet::from_iter(probes);
+        kinds.remove(&(apiserver(2), false));
+        assert_eq!(kinds, [(apiserver(1), reuses)].into(), "{used} {server:?}");
     }
 }

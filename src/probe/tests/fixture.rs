@@ -174,6 +174,8 @@ pub(super) struct Server {
 pub(super) enum Behaviour {
     /// Answers each request with these bytes.
     Answers(String),
+    /// Answers the first request, and then closes without notice.
+    AnswersOnce(String),
     /// Answers anonymous requests with the first status, and others with the second.
     ChecksToken(u16, u16),
     /// Answers after a delay.
@@ -285,6 +287,10 @@ async fn answer(
             return Ok(false);
         }
         Behaviour::Answers(answer) => send(stream, answer.as_bytes()).await?,
+        Behaviour::AnswersOnce(answer) => {
+            send(stream, answer.as_bytes()).await?;
+            return Ok(false);
+        }
         Behaviour::ChecksToken(anonymous, with_token) => {
             let code = if has_token { with_token } else { anonymous };
             send(stream, status(*code).as_bytes()).await?;

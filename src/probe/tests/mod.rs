@@ -5,4 +5,5 @@ mod credentials;
 mod fixture;
 mod limits;
 mod pings;
+mod reuse;
 mod servers;

@@ -6,10 +6,10 @@ use std::task::{Context, Poll, ready};
 
 use futures_util::future::join_all;
 use prismesh::internal::engine::event::{Certificate, ProbeOutcome, ProbeRequest, ProbeResult};
-use prismesh::internal::probe::{dial, main_failed_check};
+use prismesh::internal::probe::{KeptConnections, dial, main_failed_check};
 use prismesh::internal::world::{BoxFuture, Clock, PingConnection, PingHandshake, Prober, Stream};
 use tokio::io::{AsyncWrite as _, AsyncWriteExt as _};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::next_record;
 use crate::sim::model::mutator::Mutator;
@@ -19,6 +19,7 @@ use crate::sim::model::world::host::Host;
 pub(crate) struct SimProber {
     host: Host,
     clock: Clock,
+    kept: KeptConnections<Connection>,
 }
 
 /// A connection after its handshake.
@@ -30,7 +31,8 @@ struct Connection {
 
 impl SimProber {
     pub(crate) fn new(host: Host, clock: Clock) -> SimProber {
-        SimProber { host, clock }
+        let kept = KeptConnections::default();
+        SimProber { host, clock, kept }
     }
 
     async fn run(&self, request: ProbeRequest) -> ProbeResult {
@@ -50,8 +52,23 @@ impl SimProber {
     }
 
     async fn get_readyz(&self, request: &ProbeRequest) -> Result<u16, ProbeOutcome> {
+        if let Some((opened, connection)) = self.kept.take(request) {
+            let status = self.ask(request, opened, connection).await;
+            if status != Err(ProbeOutcome::Closed) {
+                return status;
+            }
+        }
         let (stream, _) = dial(&self.host, request).await?;
-        let mut connection = self.handshake(stream, request).await?;
+        let connection = self.handshake(stream, request).await?;
+        self.ask(request, Instant::now(), connection).await
+    }
+
+    async fn ask(
+        &self,
+        request: &ProbeRequest,
+        opened: Instant,
+        mut connection: Connection,
+    ) -> Result<u16, ProbeOutcome> {
         let frame = Frame::ask(Verb::Readyz, 1).encode();
         let exchange = async {
             connection.stream.write_all(&frame).await?;
@@ -59,7 +76,9 @@ impl SimProber {
         };
         let answer = timeout(request.limits.answer, exchange).await;
         let answer = answer.map_err(|_| ProbeOutcome::AnswerTimedOut)?;
-        answer.map_err(|_| ProbeOutcome::Closed)
+        let status = answer.map_err(|_| ProbeOutcome::Closed)?;
+        self.kept.keep(request, opened, connection);
+        Ok(status)
     }
 
     async fn handshake(
