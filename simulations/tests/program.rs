@@ -92,9 +92,14 @@ fn subtle_hangs_and_shutdowns_cost_leases_only_without_prismesh() {
 #[test]
 #[ignore = "computes for long: .ci/run long-tests"]
 fn after_a_crash_at_capacity_clients_do_not_circle() {
-    let printed = expect("run --cluster crash-at-capacity.yaml", 0, &[]);
-    let seconds = row(&printed, "seconds without a lease");
-    assert!(2 * seconds[0] < seconds[1], "{printed}");
+    // Chance divides the clients between the two apiservers, so one run says little.
+    let (mut with, mut without) = (0, 0);
+    for seed in 1..=5 {
+        let run = format!("run --cluster crash-at-capacity.yaml --seed {seed}");
+        let seconds = row(&expect(&run, 0, &[]), "seconds without a lease");
+        (with, without) = (with + seconds[0], without + seconds[1]);
+    }
+    assert!(2 * with < without, "{with} s against {without} s");
 }
 
 #[test]

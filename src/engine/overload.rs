@@ -22,6 +22,8 @@
 //! unanswered for seconds. So on a saturated apiserver, these *symptoms* need the same room, for their
 //! first 20 s, and for as long as its pings show a backlog.
 //!
+//! Such an apiserver also keeps its share of new connections while no other has room ([`standing`]).
+//!
 //! A cause may follow its clients, as a heavy client does. So an apiserver that this node has left as
 //! slow is no target for five minutes. The exception is one whose use had fallen, if the clients now
 //! saturate another: the cause has not followed them, and they lack the CPU that they have left behind.
