@@ -133,11 +133,12 @@ impl Assessment {
         }
     }
 
-    /// Whether `/readyz` fails in a way that a backlog explains. A start or a shutdown is not one.
+    /// Whether `/readyz` fails in a way that a backlog explains.
     fn has_only_symptoms(&self) -> bool {
         use ApiserverState::{NoAnswer, WithoutEtcd};
         self.state_while_answering == HealthState::NotReady
             && matches!(self.readiness, Some(WithoutEtcd | NoAnswer))
+            && self.pings.has_backlog()
     }
 
     fn ranks_as_recovering(&self) -> bool {

@@ -17,7 +17,7 @@ const MEAN_TIME: Duration = Duration::from_secs(30);
 const SAMPLE_LIFETIME: Duration = Duration::from_secs(4);
 /// If its load leaves this percentage of its capacity, an apiserver can take the clients of a node.
 const MARGIN_PERCENT: u64 = 7;
-/// With less than this percentage of its capacity spare, it is saturated.
+/// With less than this percentage of its capacity spare, it is saturated. It can still have a margin.
 const SATURATED_PERCENT: u64 = 10;
 /// An apiserver that uses less than its limit divided by this is crowded out by other processes. Its own
 /// work also keeps etcd and the kernel busy, so it need not use most of the limit itself.

@@ -70,7 +70,7 @@ pub(super) fn needs_fresh_figures(all: &[Assessment]) -> bool {
 /// Whether a failing `/readyz` or packet loss may be only a symptom of the apiserver's own load.
 pub(super) fn explains_symptoms(endpoint: &Assessment) -> bool {
     let (pings, strain) = (&endpoint.pings, &endpoint.strain);
-    let has_backlog = pings.delayed_of_last(2 * FAULT_INTERVALS) >= FAULT_INTERVALS
+    let has_backlog = pings.has_backlog()
         && !strain.has_repeated_loss
         && pings.unanswered() * PING_INTERVAL < SYMPTOM_TIME;
     strain.is_saturated() && (strain.symptom_time < SYMPTOM_TIME || has_backlog)

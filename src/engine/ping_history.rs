@@ -100,6 +100,11 @@ impl PingHistory {
         self.late_of_last(2 * FAULT_INTERVALS) >= FAULT_INTERVALS
     }
 
+    /// Whether at least half of the recent pings have waited, even if they were not late.
+    pub(super) fn has_backlog(&self) -> bool {
+        self.delayed_of_last(2 * FAULT_INTERVALS) >= FAULT_INTERVALS
+    }
+
     /// Whether the newest interval is conclusive, and the last conclusive one was late.
     pub(super) fn is_late_now(&self) -> bool {
         self.newest.is_some() && self.late_of_last(1) == 1

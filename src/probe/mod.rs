@@ -189,7 +189,9 @@ impl TlsProber {
     }
 
     async fn get_readyz(&self, request: &ProbeRequest) -> Result<Exchange, ProbeOutcome> {
-        if let Some((opened, connection)) = self.kept.take(request) {
+        if let Some((opened, connection)) = self.kept.take(request)
+            && Arc::ptr_eq(&connection.trust, &self.trust())
+        {
             let exchange = self.ask(request, opened, connection).await;
             // The server may have closed the connection. Only a new one shows what clients get.
             if matches!(exchange, Ok(_) | Err(ProbeOutcome::AnswerTimedOut)) {

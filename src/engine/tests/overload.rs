@@ -333,20 +333,21 @@ fn a_single_retransmission_does_not_end_the_excuse_of_a_backlog() {
 #[test]
 fn new_connections_do_not_all_follow_the_shortest_backlog() {
     use ApiserverState::{NoAnswer, NotReady, Ready, WithoutEtcd};
-    for (status, expected) in [
-        (Ready, &[1, 2, 3][..]),
-        (WithoutEtcd, &[1, 2, 3]),
-        (NoAnswer, &[1, 2, 3]),
-        (NotReady, &[2, 3]),
+    for (server, status, expected) in [
+        (LATE, Ready, &[1, 2, 3][..]),
+        (LATE, WithoutEtcd, &[1, 2, 3]),
+        (LATE, NoAnswer, &[1, 2, 3]),
+        (LATE, NotReady, &[2, 3]),
+        (Server::WithoutEtcd, WithoutEtcd, &[2, 3]),
     ] {
         let mut node = node_with(1, [FULL; 3]);
-        node.set(1, LATE);
+        node.set(1, server);
         node.set(2, Server::Slow(Duration::from_millis(80)));
         node.announce(1, status);
         play(&mut node, [FULL; 3], 15);
         let preferred = Vec::from_iter(node.routing().preferred());
         let expected = Vec::from_iter(expected.iter().copied().map(apiserver));
-        assert_eq!(preferred, expected, "{status:?}");
+        assert_eq!(preferred, expected, "{server:?} {status:?}");
     }
 }
 

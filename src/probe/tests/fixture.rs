@@ -408,12 +408,12 @@ impl Fixture {
         self
     }
 
+    pub(super) fn trust(&self) -> Trust {
+        Trust::new(Arc::new(FixedClock), &self.config).unwrap()
+    }
+
     pub(super) async fn prober(&self) -> TlsProber {
-        TlsProber::new(
-            self.net.clone(),
-            Clock::start(),
-            Trust::new(Arc::new(FixedClock), &self.config).unwrap(),
-        )
+        TlsProber::new(self.net.clone(), Clock::start(), self.trust())
     }
 
     /// The outcome of one probe by a new prober.

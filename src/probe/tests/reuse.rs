@@ -52,3 +52,17 @@ async fn a_new_connection_decides_if_the_server_has_closed_the_old_one() {
         assert_eq!(found, Some(ProbeOutcome::Refused));
     }
 }
+
+#[tokio::test]
+async fn a_new_ca_applies_to_the_next_probe() {
+    let ca = TestCa::new();
+    let tls = ca.server(&["kubernetes"], VALID).tls();
+    let server = Server::tls(tls, Behaviour::Answers(status(200))).await;
+    let prober = Fixture::with_ca(&ca).prober().await;
+    let mut request = request(server.endpoint);
+    request.limits.reuse = LONG;
+    assert_eq!(prober.probe(request.clone()).await.outcome, answered(200));
+    prober.replace(Fixture::with_ca(&TestCa::named("another")).trust());
+    let found = prober.probe(request).await.outcome;
+    assert!(matches!(found, ProbeOutcome::Untrusted(_)), "{found:?}");
+}
