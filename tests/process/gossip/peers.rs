@@ -18,27 +18,24 @@ async fn a_control_plane_lists_all_nodes_and_a_worker_refers_to_it() -> Result<(
         worker.admin.to_string(),
     );
     let list = || anyhow::Ok(run_prismesh(&["peers", "--admin", &admin])?.1);
-    let all_listed = async || {
-        list().is_ok_and(|text| {
-            ["worker", "third", "fourth"]
-                .iter()
-                .all(|name| text.contains(name))
-        })
-    };
-    wait_until("all nodes are listed", START_TIMEOUT, all_listed)
-        .await
-        .with_context(|| list().unwrap_or_default())?;
-    let text = list()?;
-    let rows: Vec<&str> = text.lines().collect();
-    ensure!(
-        rows.len() == 4 && rows[0].starts_with("NAME") && rows[3].starts_with("worker"),
-        "{text}"
-    );
     let key = Keyring::parse(&std::fs::read(env.keyring())?)?.key_ids()[0].to_string();
-    let complete = rows[1..]
-        .iter()
-        .all(|row| row.contains(&key) && row.contains("protected"));
-    ensure!(complete, "each row has a key and a verdict: {text}");
+    let is_complete = |text: String| {
+        let rows: Vec<&str> = text.lines().collect();
+        let has_key_and_verdict = |row: &&str| row.contains(&key) && row.contains(" protected");
+        rows.len() == 4
+            && ["NAME", "fourth", "third", "worker"]
+                .iter()
+                .zip(&rows)
+                .all(|(name, row)| row.starts_with(name))
+            && rows[1..].iter().all(has_key_and_verdict)
+    };
+    wait_until(
+        "each node has a row with a key and a verdict",
+        START_TIMEOUT,
+        async || list().is_ok_and(is_complete),
+    )
+    .await
+    .with_context(|| list().unwrap_or_default())?;
     let counted = async || {
         worker
             .status()
