@@ -194,6 +194,29 @@ lasts: 20s"
 }
 
 #[test]
+#[ignore = "computes for long: .ci/run long-tests"]
+fn the_events_tell_one_fault_once_despite_a_partition_and_restarts() {
+    let output = Command::new(env!("CARGO_BIN_EXE_simulations"))
+        .current_dir(SCENARIOS)
+        .args(["run", "--cluster", "events.yaml"])
+        .env("RUST_LOG", "prismesh::gossip::journal=info")
+        .output()
+        .expect("it starts");
+    let log = String::from_utf8_lossy(&output.stderr);
+    let count = |text: &str| log.matches(&format!("text=\"{text}")).count();
+    // Each control-plane node logs an entry when it has settled, and again if nodes join it.
+    assert_eq!(count("7 of 9 nodes left cp-2 (dead)"), 3, "{log}");
+    assert_eq!(count("9 of 9 nodes left cp-2 (dead)"), 2, "{log}");
+    // The two restarted agents have forgotten their part, and cp-1 knows that it may lack some.
+    assert_eq!(count("at least 7 nodes left cp-2 (dead)"), 1, "{log}");
+    assert_eq!(count("cp-2 is ready again"), 3, "{log}");
+    let alone = |line: &&str| line.contains("(cut_off)") && line.contains("No other node");
+    let cut_off = Vec::from_iter(log.lines().filter(alone));
+    assert!(!cut_off.is_empty(), "{log}");
+    assert_eq!(count("worker-4 left"), cut_off.len(), "{log}");
+}
+
+#[test]
 fn a_session_does_not_count_as_a_watch() {
     let file = tempfile::NamedTempFile::new().expect("a file");
     let plan = "

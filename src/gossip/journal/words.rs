@@ -32,6 +32,7 @@ impl Entry {
         let (server, count) = (&self.server, self.nodes().count());
         let who = match self.nodes().next() {
             Some(name) if count == 1 => name.to_owned(),
+            _ if self.is_partial => format!("at least {count} nodes"),
             _ => format!("{count} of {} nodes", count.max(self.cluster_size as usize)),
         };
         let reason = self.reason().unwrap_or("unknown");

@@ -58,6 +58,7 @@ async fn a_node_that_was_cut_off_reports_when_it_is_back_and_again_to_a_new_proc
 
     control_plane[0] = lan.control_plane(1, &[2]);
     sleep(secs(30)).await;
+    let expected = ["at least 2 nodes left node-3 (dead): 4 connections"];
     assert_eq!(control_plane[0].events(), expected);
     let age = control_plane[0]
         .gossip

@@ -1,6 +1,7 @@
 //! Runs jobs in child processes. Only the first run of a process is repeatable, and a run that
 //! hangs must not block the others.
 
+use std::io::IsTerminal as _;
 use std::num::NonZero;
 use std::ops::Range;
 use std::process::Stdio;
@@ -151,6 +152,7 @@ pub(super) fn run_job() -> Result<()> {
     if let Ok(filter) = EnvFilter::try_from_default_env() {
         let logs = tracing_subscriber::fmt().with_writer(std::io::stderr);
         logs.with_env_filter(filter)
+            .with_ansi(std::io::stderr().is_terminal())
             .with_timer(VirtualTime::default())
             .init();
     }
