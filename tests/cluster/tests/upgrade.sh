@@ -91,9 +91,23 @@ rotate_on() {
     within 60 prints '^4$' peers_with_own_keys "$1"
 }
 
+# After a fault, the list of apiservers changes, and the root service writes it to the agent's file.
+changes_nothing() {
+    within 120 prints '^\S+ \S+ \S+$' kubectl get endpointslice kubernetes -o 'jsonpath={.endpoints[*].addresses[0]}'
+    within 30 prints '^unchanged: ' on "$1" prismesh enable --dry-run
+    prints '^unchanged: ' on "$1" prismesh enable
+}
+
 events() { output_of cp-1 incidents#see-what-happened | tr -s '[:space:]' ' '; }
 
-pause_and_events() {
+pause_and_# After a fault, the list of apiservers changes, and the root service writes it to the agent's file.
+changes_nothing() {
+    within 120 prints '^\S+ \S+ \S+$' kubectl get endpointslice kubernetes -o 'jsonpath={.endpoints[*].addresses[0]}'
+    within 30 prints '^unchanged: ' on "$1" prismesh enable --dry-run
+    prints '^unchanged: ' on "$1" prismesh enable
+}
+
+events() {
     local before
     follow cp-1 incidents#stop-all-resets
     choose_victim "During a pause, which outlasts a restart of the agents, a hang of 9 s resets nothing"
@@ -138,13 +152,14 @@ fails_with 'not confirmed' output_of cp-1 incidents#end-a-pause
 
 for node in worker-2 cp-2 cp-3; do change $node new; done
 pause_and_events
+recover
 step "enable finds the same choices in the release's files"
-for node in cp-2 worker-2; do prints '^unchanged: ' on $node prismesh enable; done
+for node in cp-2 worker-2; do changes_nothing $node; done
 
 change cp-1 released
 change worker-1 released
 step "After the rollback, the release reads what the new build has written"
 for node in cp-1 worker-1; do lacks 'damaged|ignored|cannot take over' on $node journalctl --unit "'prismesh*'"; done
-prints '^unchanged: ' on worker-1 prismesh enable
+changes_nothing worker-1
 status_works
 rotate_on cp-2
