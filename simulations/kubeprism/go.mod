@@ -1,6 +1,6 @@
 module prismesh.dev/kubeprism
 
-go 1.26.0
+go 1.27.0
 
 require github.com/siderolabs/go-loadbalancer v0.5.0
 

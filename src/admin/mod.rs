@@ -20,7 +20,6 @@
 //! Those above the rate limit, the [`Quota`], are handled cheaply: a liveness check gets a fixed
 //! response, and any other connection is reset.
 
-use std::convert::Infallible;
 use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -110,7 +109,7 @@ pub(crate) fn serve(
 async fn accept(listener: &dyn Listener, server: &Arc<Server>) {
     let mut connections = Vec::new();
     let (mut quota, mut since, mut is_healthy) = (Quota::default(), Instant::now(), None);
-    for number in 0_u64.. {
+    for number in 0..u64::MAX {
         let (mut stream, from) = match listener.accept().await {
             Ok((stream, from)) => (stream, from.ip().to_canonical()),
             Err(error) => {
@@ -184,7 +183,7 @@ async fn serve_request(
 ) -> hyper::Result<()> {
     let service = service_fn(|request: Request<Incoming>| async move {
         has_request.store(true, Ordering::Relaxed);
-        Ok::<_, Infallible>(answer(request, server).await)
+        Ok::<_, !>(answer(request, server).await)
     });
     http1::Builder::new()
         .keep_alive(false)

@@ -7,7 +7,6 @@
 //! leave "not-ready" as the last line about an endpoint that is ready.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -38,7 +37,7 @@ pub(super) fn submit(origin: Origin, format: impl FnOnce(u64) -> String) -> Vec<
 }
 
 /// Passes the postponed lines to `write` periodically.
-pub(super) async fn release_postponed(write: impl Fn(&str)) -> Infallible {
+pub(super) async fn release_postponed(write: impl Fn(&str)) -> ! {
     loop {
         tokio::time::sleep(RELEASE_INTERVAL).await;
         let lines = LIMITER.lock().release();

@@ -3,7 +3,6 @@
 //! The journal adds its own time to each line, and reads the line's priority from a prefix such as
 //! `<3>`. Lines for the journal therefore have that prefix and no time.
 
-use std::convert::Infallible;
 use std::fmt::{self, Display};
 use std::io;
 use std::net::SocketAddr;
@@ -34,7 +33,7 @@ pub(crate) fn start(filter: &str, format: LogFormat, log: &'static Log) -> anyho
 }
 
 /// Writes the lines that the rate limit has postponed.
-pub(crate) async fn release_postponed() -> Infallible {
+pub(crate) async fn release_postponed() -> ! {
     limit::release_postponed(|line| writer::start().line(line.as_bytes())).await
 }
 

@@ -176,7 +176,7 @@ mod tests {
         let (reader, writer) = io::pipe().unwrap();
         let log = Log::to(Ok(writer.into()));
         let begun = Instant::now();
-        let line = [b'x'; 1023].into_iter().chain([b'\n']).collect::<Vec<u8>>();
+        let line = [[b'x'; 1023].as_slice(), b"\n"].concat();
         for _ in 0..QUEUE_CAPACITY + 1000 {
             log.line(&line);
         }
@@ -213,7 +213,7 @@ mod tests {
         let (reader, writer) = io::pipe().unwrap();
         rustix::io::ioctl_fionbio(&writer, true).unwrap();
         let log = Log::to(Ok(writer.into()));
-        let line = [b'x'; 1023].into_iter().chain([b'\n']).collect::<Vec<u8>>();
+        let line = [[b'x'; 1023].as_slice(), b"\n"].concat();
         (0..200).for_each(|_| log.line(&line));
         let received = BufReader::new(reader)
             .lines()

@@ -30,7 +30,7 @@ impl ReplayBudget {
     pub(super) fn refill(&self) {
         let _ = self
             .0
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |parts| {
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |parts| {
                 (parts < FULL).then(|| parts + 1)
             });
     }
@@ -40,7 +40,7 @@ impl ReplayBudget {
     pub(super) fn try_take(&self) -> bool {
         let less = |parts: u32| parts.checked_sub(CONNECTIONS_PER_REPLAY_TOKEN);
         self.0
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, less)
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, less)
             .is_ok()
     }
 }

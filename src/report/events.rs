@@ -52,7 +52,7 @@ fn text(events: &[ClusterEvent], zone: &TimeZone) -> Text {
             .time
             .parse::<Timestamp>()
             .unwrap_or_default()
-            .to_zoned(zone.clone());
+            .to_zoned_datetime(zone.clone());
         let day = time.strftime("%F %Z").to_string();
         if day != last_day {
             text.paragraph(&day);

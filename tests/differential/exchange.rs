@@ -1,7 +1,6 @@
 //! What a client does on its connection. An exchange succeeds if it ends as it would have without a
 //! fault.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -35,7 +34,7 @@ const PAUSE: Duration = Duration::from_millis(300);
 /// Delay between two reads of a client that reads slowly.
 const SLOW_READ_INTERVAL: Duration = Duration::from_millis(100);
 
-type Sender = http1::SendRequest<BoxBody<Bytes, Infallible>>;
+type Sender = http1::SendRequest<BoxBody<Bytes, !>>;
 
 /// Performs the whole exchange. Returns a description of the result.
 pub(crate) async fn run(
@@ -161,7 +160,7 @@ async fn post(
 
 async fn send(
     sender: &mut Sender,
-    request: Request<BoxBody<Bytes, Infallible>>,
+    request: Request<BoxBody<Bytes, !>>,
 ) -> Result<Response<Incoming>> {
     sender.ready().await.context("before the request")?;
     sender.send_request(request).await.context("no answer")

@@ -20,7 +20,7 @@ serve_registry() {
 start_empty_registry() {
     unset {http,https,all}_proxy {HTTP,HTTPS,ALL}_PROXY
     rm -rf target/registry
-    python3 -W ignore -c 'import crypt; print("user:" + crypt.crypt("password", crypt.mksalt(crypt.METHOD_BLOWFISH, rounds=16)))' >/run/htpasswd
+    htpasswd -nbB user password >/run/htpasswd
     REGISTRY_AUTH='{htpasswd: {realm: test, path: /run/htpasswd}}' serve_registry "$PWD/target/registry"
     echo 127.0.0.1 localhost registry.example.com >/run/hosts
     mount --bind /run/hosts /etc/hosts

@@ -23,8 +23,7 @@ runs:
         rustup default "$toolchain"
     - uses: actions/setup-go@924ae3a1cded613372ab5595356fb5720e22ba16 # v6.5.0
       with:
-        # The module that needs the newest Go.
-        go-version-file: tests/cluster/cilium/go.mod
+        go-version-file: tests/cluster/go.mod
         cache: ${{ inputs.cache != '' }}
         cache-dependency-path: tests/**/go.sum
     - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0

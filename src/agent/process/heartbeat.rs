@@ -7,7 +7,6 @@
 //! the heartbeat too. A [`HeartbeatSchedule`] decides when to send heartbeats.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -84,7 +83,7 @@ impl Heartbeat {
         shared: Arc<SharedState>,
         resolved: watch::Receiver<Resolved>,
         mut reloads: watch::Receiver<Vec<HostPort>>,
-    ) -> Infallible {
+    ) -> ! {
         let marker = shared.config.load().state_dir.join(RUNNING_FILE);
         let read = async || timeout(DISK_TIMEOUT, files::read(&marker)).await;
         let has_crashed =

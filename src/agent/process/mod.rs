@@ -139,10 +139,10 @@ pub(super) async fn run(
         }
     };
     let stop = tokio::select! {
-        never = root_link::run(agent.shared.clone(), agent.pod_orders(), reloads) => match never {},
-        never = apiserver_cpu::run(&agent.shared) => match never {},
+        never = root_link::run(agent.shared.clone(), agent.pod_orders(), reloads) => never,
+        never = apiserver_cpu::run(&agent.shared) => never,
         stop = serve => stop,
-        never = &mut heartbeats => match never {},
+        never = &mut heartbeats => never,
     };
     // Keep notifying systemd's watchdog, because the shutdown can outlast its timeout.
     tokio::select! {
@@ -234,8 +234,8 @@ impl Process<'_> {
             stop = self.follow_signals(signals) => stop,
             stop = self.follow_files(files) => stop,
             () = self.feed_watchdog() => Stop::Drain,
-            never = self.agent.shared.follow_verdict() => match never {},
-            never = crate::log::release_postponed() => match never {},
+            never = self.agent.shared.follow_verdict() => never,
+            never = crate::log::release_postponed() => never,
             () = service_manager::retry_notifications() => Stop::Drain,
         }
     }

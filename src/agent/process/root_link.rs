@@ -5,7 +5,6 @@
 //! reconnecting is enough to resynchronise after either side restarts. On a control-plane node, the root
 //! service also sends a sample of the apiserver's CPU each second.
 
-use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -72,7 +71,7 @@ pub(super) async fn run(
     shared: Arc<SharedState>,
     orders: watch::Receiver<PodOrders>,
     mut reloads: watch::Receiver<Vec<HostPort>>,
-) -> Infallible {
+) -> ! {
     let mut connections = JoinSet::new();
     loop {
         let config = shared.config.load_full();
@@ -104,7 +103,7 @@ async fn listen(
     shared: &Arc<SharedState>,
     orders: &watch::Receiver<PodOrders>,
     connections: &mut JoinSet<io::Result<()>>,
-) -> io::Result<Infallible> {
+) -> io::Result<!> {
     let state_dir = shared.config.load().state_dir.clone();
     let users = [0, rustix::process::geteuid().as_raw()];
     let mut listener = Link::listen(&state_dir).await?;
@@ -155,7 +154,7 @@ async fn exchange_reports(
     mut link: Link,
     shared: &SharedState,
     mut orders: watch::Receiver<PodOrders>,
-) -> io::Result<Infallible> {
+) -> io::Result<!> {
     let add_cpu_sample = shared.cpu_sink();
     let mut refusals = shared.is_probe_refused.subscribe();
     let mut pause = shared.pause.subscribe();

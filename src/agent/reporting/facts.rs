@@ -1,6 +1,5 @@
 //! Gathers the facts that [`judge`] needs, and publishes its verdict through gossip and `/readyz`.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use tokio::time::timeout_at;
@@ -24,7 +23,7 @@ const PROTECTED_INTERVAL: Duration = Duration::from_secs(5);
 const TROUBLED_INTERVAL: Duration = Duration::from_secs(1);
 
 impl SharedState {
-    pub(crate) async fn follow_verdict(&self) -> Infallible {
+    pub(crate) async fn follow_verdict(&self) -> ! {
         let mut level = Level::Unprotected;
         loop {
             let config = self.config.load_full();

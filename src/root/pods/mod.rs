@@ -4,7 +4,6 @@
 //! The agent is not trusted. Pods are steered only to endpoints of the Service `kubernetes`, which
 //! they would use anyway. Each [`Pod`] rate-limits the resets of its connections.
 
-use std::convert::Infallible;
 use std::future::pending;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -44,7 +43,7 @@ pub(super) async fn run(
     redirected: watch::Receiver<Vec<SocketAddr>>,
     problems: &Problems,
     mut reloads: Reloads,
-) -> Infallible {
+) -> ! {
     loop {
         let config = reloads.borrow_and_update().clone();
         let cluster_ip = config.as_ref().and_then(|config| config.steer_pods);
@@ -61,12 +60,12 @@ pub(super) async fn run(
                 problems,
                 &mut own_reloads,
             )
-            .await
+            .await;
         };
         let differs =
             |new: &Option<Config>| new.as_ref().is_some_and(|new| new.steer_pods != cluster_ip);
         tokio::select! {
-            never = work => match never {},
+            () = work => {}
             _ = reloads.wait_for(differs) => {
                 problems.update(Topic::Pods, &Ok(()));
                 problems.publish_pods(None, None);
@@ -102,7 +101,7 @@ async fn serve(
     config: &Config,
     problems: &Problems,
     reloads: &mut Reloads,
-) -> Infallible {
+) -> ! {
     let mut planner = Planner::new(cluster_ip, config, &redirected.borrow_and_update());
     let mut tasks = Tasks::new();
     let mut next_tick = Instant::now();

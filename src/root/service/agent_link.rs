@@ -1,6 +1,5 @@
 //! The root service's connection to the agent's Unix socket.
 
-use std::convert::Infallible;
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 
@@ -31,7 +30,7 @@ pub(super) async fn run(
     reloads: Reloads,
     samples: &watch::Sender<Option<CpuSample>>,
     received: &watch::Sender<AgentReport>,
-) -> Infallible {
+) -> ! {
     let mut logged = None;
     loop {
         let state_dir = reloads
@@ -65,7 +64,7 @@ async fn exchange_reports(
     problems: &Problems,
     samples: &watch::Sender<Option<CpuSample>>,
     received: &watch::Sender<AgentReport>,
-) -> io::Result<Infallible> {
+) -> io::Result<!> {
     let mut own = problems.subscribe();
     own.mark_changed();
     let (mut samples, mut takes_samples) = (samples.subscribe(), false);

@@ -1,6 +1,5 @@
 //! Measures the CPU of this node's apiserver for the agent, which sees no other process.
 
-use std::convert::Infallible;
 use std::future::pending;
 use std::path::Path;
 
@@ -15,7 +14,7 @@ pub(super) async fn run(
     proc: &Path,
     mut reloads: Reloads,
     samples: &watch::Sender<Option<CpuSample>>,
-) -> Infallible {
+) -> ! {
     let address_in = |config: &Option<Config>| config.as_ref()?.local_apiserver;
     loop {
         let address = address_in(&reloads.borrow());
@@ -26,10 +25,10 @@ pub(super) async fn run(
             sample_apiserver(proc, address, |sample| {
                 _ = samples.send_replace(Some(sample));
             })
-            .await
+            .await;
         };
         tokio::select! {
-            never = measure => match never {},
+            () = measure => {}
             Ok(_) = reloads.wait_for(|config| address_in(config) != address) => {}
         }
     }

@@ -10,7 +10,6 @@
 //! The agent can ask the service only to divert pods from a failing apiserver ([`pods`]). Files
 //! and rules outlive the service, so its crash or restart interrupts no connection.
 
-use std::convert::Infallible;
 use std::future::pending;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -102,15 +101,15 @@ impl Service {
         let redirected = tokio::sync::watch::Sender::default();
         let samples = tokio::sync::watch::Sender::default();
         tokio::select! {
-            never = keep_reconciling(agent, &problems, &reloaded, &redirected, agent_report.subscribe()) => match never {},
-            never = follow_api(agent, &problems, reloads.clone()) => match never {},
-            never = path_check::run(agent, &problems, reloads.clone()) => match never {},
-            never = agent_link::run(agent, &problems, reloads.clone(), &samples, &agent_report) => match never {},
-            never = apiserver_cpu::run(self.pod.proc(), reloads.clone(), &samples) => match never {},
-            never = pods::run(agent_report.subscribe(), redirected.subscribe(), &problems, reloads.clone()) => match never {},
-            never = probe_token::run(agent, agent_report.subscribe()) => match never {},
-            never = hosts::run(agent, &problems, reloads) => match never {},
-            never = log::release_postponed() => match never {},
+            never = keep_reconciling(agent, &problems, &reloaded, &redirected, agent_report.subscribe()) => never,
+            never = follow_api(agent, &problems, reloads.clone()) => never,
+            never = path_check::run(agent, &problems, reloads.clone()) => never,
+            never = agent_link::run(agent, &problems, reloads.clone(), &samples, &agent_report) => never,
+            never = apiserver_cpu::run(self.pod.proc(), reloads.clone(), &samples) => never,
+            never = pods::run(agent_report.subscribe(), redirected.subscribe(), &problems, reloads.clone()) => never,
+            never = probe_token::run(agent, agent_report.subscribe()) => never,
+            never = hosts::run(agent, &problems, reloads) => never,
+            never = log::release_postponed() => never,
             _ = terminate.recv() => {}
         }
 
@@ -140,12 +139,12 @@ fn log_format() -> LogFormat {
 
 /// Watches the Kubernetes API, if `prismesh enable` has run on this node. Reads that command's
 /// saved options only once, because `enable` restarts this service when it changes them.
-async fn follow_api(agent: Account, problems: &Problems, reloads: Reloads) -> Infallible {
+async fn follow_api(agent: Account, problems: &Problems, reloads: Reloads) -> ! {
     loop {
         match Enrolment::read() {
-            Ok(Some(node)) => return watch::run(&node, agent, problems, reloads).await,
+            Ok(Some(node)) => watch::run(&node, agent, problems, reloads).await,
             // The agent is configured by hand, and needs no API watch.
-            Ok(None) => return pending().await,
+            Ok(None) => pending::<!>().await,
             // The reconcile loop reports the error.
             Err(_) => sleep(RECONCILE_INTERVAL).await,
         }
@@ -199,7 +198,7 @@ async fn keep_reconciling(
     reloaded: &tokio::sync::watch::Sender<Option<Config>>,
     redirected: &tokio::sync::watch::Sender<Vec<SocketAddr>>,
     agent_report: tokio::sync::watch::Receiver<AgentReport>,
-) -> Infallible {
+) -> ! {
     chart::wait_for_first_read().await;
     let load_balancer = tokio::sync::watch::Sender::new(Vec::new());
     let mut names = Names::start(Arc::new(SystemResolver), load_balancer.subscribe());

@@ -7,7 +7,6 @@
 //! Most checks connect without sending data. They cause no apiserver load, because the agent dials
 //! only after a ClientHello. The certificate is verified after a change, and every 5 minutes.
 
-use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,7 +39,7 @@ const STARTING_TIME: Duration = Duration::from_secs(10);
 /// The mean time between two checks of a valid certificate. Each one costs an apiserver a handshake.
 const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_mins(5);
 
-pub(super) async fn run(agent: Account, problems: &Problems, reloads: Reloads) -> Infallible {
+pub(super) async fn run(agent: Account, problems: &Problems, reloads: Reloads) -> ! {
     let started = Instant::now();
     let mut due = started;
     let mut last_inputs = None;

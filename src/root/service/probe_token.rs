@@ -4,7 +4,6 @@
 //! When the agent reports a refused probe, the root service confirms that by probing the apiservers
 //! itself, because a compromised agent could lie to get the token.
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +30,7 @@ const MAX_RECHECK_INTERVAL: Duration = Duration::from_mins(50);
 /// informers, which are empty at first (Kubernetes' pkg/kubeapiserver/authorizer/config.go).
 const APISERVER_START_TIME: Duration = Duration::from_secs(10);
 
-pub(super) async fn run(agent: Account, mut reports: watch::Receiver<AgentReport>) -> Infallible {
+pub(super) async fn run(agent: Account, mut reports: watch::Receiver<AgentReport>) -> ! {
     let mut pause = MIN_RECHECK_INTERVAL;
     loop {
         if matches!(File::NeedsToken.exists(), Ok(false)) {

@@ -10,7 +10,6 @@
 //! list, and prefers its answer. While the load balancer is silent, a partial change is saved as
 //! *unconfirmed*, and the source of a [foreign](ListChange::Foreign) list is ignored.
 
-use std::convert::Infallible;
 use std::future::pending;
 use std::pin::pin;
 use std::rc::Rc;
@@ -59,7 +58,7 @@ pub(super) async fn run(
     agent: Account,
     problems: &Problems,
     mut reloads: Reloads,
-) -> Infallible {
+) -> ! {
     let mut watcher = Watcher {
         node,
         agent,
@@ -78,7 +77,7 @@ pub(super) async fn run(
         };
         tokio::select! {
             () = changed => {}
-            never = watcher.repeat_sessions() => match never {},
+            never = watcher.repeat_sessions() => never,
         }
     }
 }
@@ -143,13 +142,13 @@ struct Watcher<'a> {
 }
 
 impl Watcher<'_> {
-    async fn repeat_sessions(&mut self) -> Infallible {
+    async fn repeat_sessions(&mut self) -> ! {
         if !self.node.has_credentials() && matches!(File::Joined.exists(), Ok(false)) {
             info!("waiting until this node has joined a cluster");
             for topic in [Topic::Membership, Topic::Api, Topic::Rbac, Topic::Secret] {
                 self.problems.update(topic, &Ok(()));
             }
-            return pending().await;
+            pending::<!>().await;
         }
         let mut backoff = Backoff::default();
         loop {
@@ -240,7 +239,7 @@ impl Watcher<'_> {
         let (node, silent) = (self.node, reading.silent_load_balancer.clone());
         let load_balancer_is_back = async {
             let Some(direct) = silent else {
-                return pending().await;
+                pending::<!>().await;
             };
             loop {
                 sleep(CONFIRMATION_INTERVAL).await;

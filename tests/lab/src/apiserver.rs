@@ -7,7 +7,6 @@
 //! TLS handshakes per second share two cores with the tests. It can also misbehave: see
 //! [`ConnectionMode`] and [`Fault`](crate::fault::Fault).
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock};
@@ -271,7 +270,7 @@ impl Apiserver {
     ) {
         let service = service_fn(|request| {
             let server = Arc::clone(&self);
-            async move { Ok::<_, Infallible>(server.respond(request).await) }
+            async move { Ok::<_, !>(server.respond(request).await) }
         });
         let stream = TokioIo::new(stream);
         let _ = if http2 {
@@ -376,7 +375,7 @@ fn query_number(request: &Request<Incoming>, prefix: &str) -> u64 {
         .unwrap_or(0)
 }
 
-type ResponseBody = UnsyncBoxBody<Bytes, Infallible>;
+type ResponseBody = UnsyncBoxBody<Bytes, !>;
 
 fn full(status: StatusCode, text: Bytes) -> Response<ResponseBody> {
     let mut response = Response::new(ResponseBody::new(Full::new(text)));
@@ -470,7 +469,6 @@ fn streamed(frames: impl Stream<Item = Bytes> + Send + 'static) -> Response<Resp
     )))
 }
 
-#[expect(clippy::print_stdout, reason = "the parent process reads these lines")]
 pub(super) fn print_line(line: &serde_json::Value) {
     println!("{line}");
 }

@@ -41,23 +41,23 @@ pub async fn build() -> Result<PathBuf> {
     // The flags of tests/cluster/build, so that both share Go's cache.
     let flags = [
         "-gcflags=k8s.io/...=-dwarf=false -l",
-        "-ldflags=-s -w -X k8s.io/component-base/version.gitVersion=v1.37.2",
+        "-ldflags=-s -w -X k8s.io/component-base/version.gitVersion=v1.37.3",
     ];
     build_go(concat!(env!("CARGO_MANIFEST_DIR"), "/kubernetes"), &flags).await
 }
 
 /// Cargo's target directory.
 pub fn target_dir() -> Result<PathBuf> {
-    let exe = std::env::current_exe()?;
+    let programs = super::programs::directory()?;
     // Cargo marks its target directory with `CACHEDIR.TAG`, but also `target/<triple>`, so take the
     // outermost match.
-    let tagged = exe
+    let tagged = programs
         .ancestors()
-        .take(4)
+        .take(3)
         .filter(|dir| dir.join("CACHEDIR.TAG").exists())
         .last();
     Ok(tagged
-        .or(exe.ancestors().nth(2))
+        .or(programs.parent())
         .context("not in a target directory")?
         .to_owned())
 }

@@ -7,10 +7,6 @@ use anyhow::{Context, Result, ensure};
 
 /// Runs the current test again with `command`. Calls `body` in that process, and fails in this
 /// process if `body` fails. The environment variable `marker` tells the two processes apart.
-#[expect(
-    clippy::print_stderr,
-    reason = "the harness captures what the print macros print"
-)]
 pub(crate) fn run_test(
     marker: &str,
     command: impl FnOnce(PathBuf) -> Command,

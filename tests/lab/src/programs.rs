@@ -29,19 +29,22 @@ const ENTRY_POINT: [&str; 6] = [
     "--test-threads=1",
 ];
 
+/// The directory of the programs of this profile, such as `target/debug`. Cargo keeps its lock
+/// there, and test executables somewhere below.
+pub(crate) fn directory() -> Result<PathBuf> {
+    let this = std::env::current_exe()?;
+    let locked = this
+        .ancestors()
+        .find(|dir| dir.join(".cargo-lock").exists());
+    Ok(locked.or(this.parent()).context("a directory")?.to_owned())
+}
+
 /// The executable in [`PRISMESH_BINARY`], or else the one that was built with the same profile as
 /// this program.
 pub fn prismesh() -> Result<PathBuf> {
     let program = match std::env::var_os(PRISMESH_BINARY) {
         Some(program) => std::path::absolute(program)?,
-        None => {
-            let this = std::env::current_exe()?;
-            this.ancestors()
-                .skip(1)
-                .find(|dir| !dir.ends_with("deps"))
-                .context("a directory")?
-                .join("prismesh")
-        }
+        None => directory()?.join("prismesh"),
     };
     let release = if cfg!(debug_assertions) {
         ""

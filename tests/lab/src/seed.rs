@@ -58,10 +58,6 @@ pub fn test_seed() -> u64 {
 }
 
 /// Gives this thread the seed of the tests.
-#[expect(
-    clippy::print_stdout,
-    reason = "the harness shows it if the test fails"
-)]
 pub(crate) fn seed_test() {
     println!("{TEST_SEED}={}", test_seed());
     seed_thread(test_seed());

@@ -12,7 +12,6 @@
 pub use tokio::pin;
 
 pub mod runtime {
-    use std::convert::Infallible;
     use std::process::{Command, Stdio};
 
     use crate::{own_process, seed};
@@ -31,7 +30,7 @@ pub mod runtime {
             self
         }
 
-        pub fn build(self) -> Result<Builder, Infallible> {
+        pub fn build(self) -> Result<Builder, !> {
             Ok(self)
         }
 

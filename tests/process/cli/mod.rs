@@ -1,10 +1,5 @@
 //! Tests of the command line: exit codes, error messages and output.
 
-#![expect(
-    clippy::unwrap_used,
-    reason = "helpers of tests fail by panicking, as tests do"
-)]
-
 mod configuration;
 mod keys;
 mod status;

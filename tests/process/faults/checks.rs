@@ -86,10 +86,6 @@ pub(crate) fn check_guarantee_as_root(test: impl AsyncFnOnce(&mut Checks) -> Res
 }
 
 /// Runs a test of a guarantee, and prints all measurements.
-#[expect(
-    clippy::print_stdout,
-    reason = "the harness captures what the print macros print"
-)]
 pub(crate) fn check_guarantee(test: impl AsyncFnOnce(&mut Checks) -> Result<()>) {
     assert!(
         !(is_strict() && cfg!(debug_assertions)),

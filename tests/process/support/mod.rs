@@ -144,10 +144,6 @@ pub(crate) fn in_namespace_alone(body: impl Future<Output = Result<()>>) -> Resu
 }
 
 /// Prints a measurement. The test harness shows it with `--nocapture`, or if the test fails.
-#[expect(
-    clippy::print_stderr,
-    reason = "the harness captures what the print macros print"
-)]
 pub(crate) fn print_measurement(text: &str) {
     eprintln!("{text}");
 }

@@ -393,7 +393,8 @@ impl Plan {
     }
 
     fn parse(text: &str) -> Result<Plan> {
-        let options = serde_saphyr::options! { with_snippet: false };
+        // Stored scenarios may quote numbers and booleans.
+        let options = serde_saphyr::options! { with_snippet: false, coerce_quoted_scalars: true };
         let plan: Plan = serde_saphyr::from_str_with_options(text, options).map_err(explain)?;
         check::check(&plan).map_err(|error| check::add_line(error, text))?;
         Ok(plan)
@@ -449,13 +450,16 @@ cluster:
   nodes: [{control-plane: true}, {count: 3, zone: 1}]
 steps:
   - {at: 10s, lasts: 5s, apiserver: {of: cp-1, mode: {slow: 20}}}
-  - {at: 21s, partition: {of: [cp-1, worker-*], only: gossip}}
+  - {at: 21s, partition: {of: [worker-1, worker-*], only: gossip}}
 lasts: 60s
 ";
 
     #[test]
     fn a_plan_survives_a_round_trip_through_yaml() {
-        for plan in (0..50).map(random::plan).chain(Plan::parse(GOOD)) {
+        for plan in (0..50)
+            .map(random::plan)
+            .chain([Plan::parse(GOOD).unwrap()])
+        {
             let text = serde_saphyr::to_string(&plan).unwrap();
             assert_eq!(Plan::parse(&text).unwrap(), plan);
         }
@@ -469,6 +473,14 @@ lasts: 60s
                 lab::samples::assert_keeps(&values, &Plan::parse(text).unwrap());
             }
         }
+    }
+
+    #[test]
+    fn quoted_numbers_and_booleans_mean_the_same() {
+        let quoted = GOOD
+            .replace("true", "'true'")
+            .replace("count: 3", "count: \"3\"");
+        assert_eq!(Plan::parse(&quoted).unwrap(), Plan::parse(GOOD).unwrap());
     }
 
     #[test]

@@ -1,6 +1,5 @@
 //! A server that speaks enough of the API for the tests of its client.
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
@@ -95,7 +94,7 @@ impl Server {
                         response = response.header(RETRY_AFTER, 1);
                     }
                     let response = response.body(Full::new(Bytes::from(body))).unwrap();
-                    async { Ok::<_, Infallible>(response) }
+                    async { Ok::<_, !>(response) }
                 });
                 tokio::spawn(
                     http2::Builder::new(TokioExecutor::new())

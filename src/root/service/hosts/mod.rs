@@ -7,7 +7,6 @@
 //! the text, and [`mod@file`] writes it. The last addresses are kept on disk, because the entry does not
 //! survive every reboot: the service removes it at a shutdown, and cloud-init rewrites the file.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -29,7 +28,7 @@ mod outage;
 /// How soon a change of `/etc/hosts` is noticed.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-pub(super) async fn run(agent: Account, problems: &Problems, mut reloads: Reloads) -> Infallible {
+pub(super) async fn run(agent: Account, problems: &Problems, mut reloads: Reloads) -> ! {
     let file = HostsFile::new();
     let mut name = next_name(&mut reloads, None).await;
     loop {
@@ -37,7 +36,7 @@ pub(super) async fn run(agent: Account, problems: &Problems, mut reloads: Reload
         // its result cannot put the old name back into `/etc/hosts`.
         name = tokio::select! {
             next = next_name(&mut reloads, Some(&name)) => next,
-            never = follow(name.as_deref(), &file, agent, problems) => match never {},
+            never = follow(name.as_deref(), &file, agent, problems) => never,
         };
     }
 }
@@ -66,12 +65,7 @@ async fn next_name(reloads: &mut Reloads, current: Option<&Option<String>>) -> O
     }
 }
 
-async fn follow(
-    name: Option<&str>,
-    file: &HostsFile,
-    agent: Account,
-    problems: &Problems,
-) -> Infallible {
+async fn follow(name: Option<&str>, file: &HostsFile, agent: Account, problems: &Problems) -> ! {
     let mut fallback = loop {
         match name.map(Fallback::load).transpose() {
             Ok(fallback) => break fallback,

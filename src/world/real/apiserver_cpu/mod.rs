@@ -7,7 +7,6 @@ mod cgroup;
 mod process;
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -33,7 +32,7 @@ pub(crate) async fn sample_apiserver(
     proc: &Path,
     address: SocketAddr,
     mut report: impl FnMut(CpuSample),
-) -> Infallible {
+) -> ! {
     let (mut pause, mut logged) = (CPU_SAMPLE_INTERVAL, String::new());
     loop {
         let proc = proc.to_owned();

@@ -10,11 +10,22 @@ import (
 	"github.com/cloudnativelabs/kube-router/v2/pkg/controllers/netpol"
 	"github.com/cloudnativelabs/kube-router/v2/pkg/healthcheck"
 	"github.com/cloudnativelabs/kube-router/v2/pkg/options"
+	"github.com/cloudnativelabs/kube-router/v2/pkg/svcip"
 	"github.com/spf13/pflag"
 	"k8s.io/client-go/informers"
 	"k8s.io/client-go/kubernetes"
 	"k8s.io/client-go/rest"
+	"k8s.io/client-go/tools/cache"
 )
+
+// watches is what the controller reads of the API.
+type watches struct {
+	pods, namespaces, policies cache.SharedIndexInformer
+}
+
+func (w watches) Pods() cache.SharedIndexInformer            { return w.pods }
+func (w watches) Namespaces() cache.SharedIndexInformer      { return w.namespaces }
+func (w watches) NetworkPolicies() cache.SharedIndexInformer { return w.policies }
 
 func main() {
 	config := options.NewKubeRouterConfig()
@@ -23,9 +34,11 @@ func main() {
 
 	client := kubernetes.NewForConfigOrDie(must(rest.InClusterConfig()))
 	factory := informers.NewSharedInformerFactory(client, 0)
-	pods := factory.Core().V1().Pods().Informer()
-	namespaces := factory.Core().V1().Namespaces().Informer()
-	policies := factory.Networking().V1().NetworkPolicies().Informer()
+	watched := watches{
+		pods:       factory.Core().V1().Pods().Informer(),
+		namespaces: factory.Core().V1().Namespaces().Informer(),
+		policies:   factory.Networking().V1().NetworkPolicies().Informer(),
+	}
 	factory.Start(nil)
 	factory.WaitForCacheSync(nil)
 
@@ -33,10 +46,8 @@ func main() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	controller := must(netpol.NewNetworkPolicyController(client, config, pods, policies, namespaces, &sync.Mutex{}, iptables, ipsets))
-	must(pods.AddEventHandler(controller.PodEventHandler))
-	must(namespaces.AddEventHandler(controller.NamespaceEventHandler))
-	must(policies.AddEventHandler(controller.NetworkPolicyEventHandler))
+	ranges := must(svcip.NewValidator(svcip.Config{ClusterIPCIDRs: config.ClusterIPCIDRs, EnableIPv4: config.EnableIPv4, EnableIPv6: config.EnableIPv6}))
+	controller := must(netpol.NewNetworkPolicyController(client, config, watched, &sync.Mutex{}, nil, iptables, ipsets, ranges, nil))
 
 	// The controller blocks if nothing receives its heartbeats.
 	heartbeats := make(chan *healthcheck.ControllerHeartbeat)

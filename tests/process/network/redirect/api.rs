@@ -1,6 +1,5 @@
 //! The root service of an enabled node, with an API that has only the list of apiservers.
 
-use std::convert::Infallible;
 use std::fs;
 use std::future::pending;
 use std::ops::Range;
@@ -82,9 +81,9 @@ fn serve(
         let is_watch = request.uri().to_string().contains("watch=true");
         async move {
             let Some((status, body)) = answer else {
-                match pending::<Infallible>().await {}
+                pending::<!>().await;
             };
-            let frame = Ok::<_, Infallible>(Frame::data(bytes::Bytes::from(body)));
+            let frame = Ok::<_, !>(Frame::data(bytes::Bytes::from(body)));
             let frames = stream::iter([frame]).chain(stream::pending());
             let frames = frames.take(if is_watch { usize::MAX } else { 1 });
             Response::builder()

@@ -28,7 +28,7 @@ pub(crate) async fn serve(host: Host, listener: SimListener) {
     let serving = async {
         // The load balancer accepts connections only after the first round of health checks.
         let _ = known.changed().await;
-        for turn in 0_usize.. {
+        for turn in 0..usize::MAX {
             if let Ok((client, _)) = listener.next().await {
                 let mut backends = known.borrow().clone();
                 let first = turn % backends.len().max(1);
