@@ -100,14 +100,7 @@ changes_nothing() {
 
 events() { output_of cp-1 incidents#see-what-happened | tr -s '[:space:]' ' '; }
 
-pause_and_# After a fault, the list of apiservers changes, and the root service writes it to the agent's file.
-changes_nothing() {
-    within 120 prints '^\S+ \S+ \S+$' kubectl get endpointslice kubernetes -o 'jsonpath={.endpoints[*].addresses[0]}'
-    within 30 prints '^unchanged: ' on "$1" prismesh enable --dry-run
-    prints '^unchanged: ' on "$1" prismesh enable
-}
-
-events() {
+pause_and_events() {
     local before
     follow cp-1 incidents#stop-all-resets
     choose_victim "During a pause, which outlasts a restart of the agents, a hang of 9 s resets nothing"
