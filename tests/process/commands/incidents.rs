@@ -73,7 +73,8 @@ async fn a_pause_spares_the_clients_of_a_hung_apiserver_and_the_events_tell_all(
         text.contains("resets are paused for 180 min more"),
         "{text}"
     );
-    let watcher = Watcher::start(cluster.client(Target::Node(1), "/watch")?);
+    // Without HTTP/2, a quiet connection would outlast this hang even without a pause.
+    let watcher = Watcher::start(cluster.client(Target::Node(1), "/watch")?.offering_http2());
     wait_until("the watch runs", TIMEOUT, async || {
         watcher.current().is_some()
     })
@@ -95,6 +96,8 @@ async fn a_pause_spares_the_clients_of_a_hung_apiserver_and_the_events_tell_all(
             .await?
             > 0.0
     );
+    // An eviction is repeated every second, and its client would then connect again.
+    sleep(secs(2)).await;
     ensure!(watcher.streams().len() == 1, "{:?}", watcher.streams());
 
     let (succeeded, text) = order(&cluster, 1, &["resume"])?;
