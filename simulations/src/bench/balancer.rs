@@ -126,7 +126,7 @@ impl Balancer {
 
     pub(super) fn takes_part_in(&self, suite: Suite) -> bool {
         match self.kind {
-            // In these two suites, the balancers run one after the other, so each adds to the duration.
+            // In these two suites, each balancer adds to the machine's load or to the duration.
             kind if suite == Suite::Overload => {
                 matches!(kind, Kind::Prismesh | Kind::PatientHaproxy | Kind::Nothing)
             }

@@ -1,8 +1,8 @@
 //! The suite `overload`: kube-apiservers with a CPU quota each, under lists at a fixed rate.
 //!
-//! The balancers run one after the other, because clients of one would overload the apiservers for
-//! all. The cost of a list drifts with the machine, so each round sets the quotas of all
-//! balancers from the CPU that the apiservers have used just before the first one's fault.
+//! Each balancer has a cluster of its own, because its clients would overload the apiservers for
+//! all. The cost of a list drifts with the machine, by more than these faults leave as a margin. So
+//! the clusters run at the same time, with the same quotas.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,6 +10,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use futures_util::future::try_join_all;
 use lab::cluster::{Cluster, ClusterConfig};
 use lab::fault::{Fault, Target};
 use lab::procfs;
@@ -22,7 +23,7 @@ use tokio::time::Instant;
 
 use super::Options;
 use super::balancer::{Balancer, installed};
-use super::deployment::{CONTROL_PLANES, Deployment, real_cluster};
+use super::deployment::{CONTROL_PLANES, Deployment, Node, real_cluster};
 use super::results::Results;
 use super::trials::APISERVERS;
 
@@ -106,137 +107,169 @@ pub(super) async fn run(
     kubernetes: &Path,
     results: &mut Results,
 ) -> Result<()> {
+    let mut clusters = Vec::new();
     let selected = TRIALS.iter().filter(|trial| options.begins(trial.name));
-    for trial in selected.take(options.full_or_smoke(usize::MAX, 1)) {
-        let mut cluster = Cluster::prepare(ClusterConfig {
-            kube_apiserver: Some(installed("kube-apiserver")?),
-            ..real_cluster(&balancers[0], kubernetes)
-        })?;
-        // Rotate the order, so that no balancer always gets the freshly started apiservers.
-        let mut order: Vec<_> = balancers.iter().enumerate().collect();
-        order.rotate_left(usize::from(results.rounds) % balancers.len());
-        let mut share = None;
-        for (position, balancer) in order {
+    for (position, trial) in selected
+        .take(options.full_or_smoke(usize::MAX, 1))
+        .enumerate()
+    {
+        while clusters.len() < balancers.len() {
+            clusters.push(Cluster::prepare(ClusterConfig {
+                kube_apiserver: Some(installed("kube-apiserver")?),
+                ..real_cluster(&balancers[0], kubernetes)
+            })?);
+        }
+        let mut columns = Vec::new();
+        for (balancer, cluster) in balancers.iter().zip(&mut clusters) {
             cluster.start_servers().await?;
-            Workload::prepare(&cluster).await?;
+            Workload::prepare(cluster).await?;
             let nodes = 0..options.full_or_smoke(NODES, CONTROL_PLANES);
-            let mut deployment =
-                Deployment::start(balancer, &cluster, position, nodes, &[]).await?;
-            let measured = measure(
+            columns.push(Column {
+                deployment: Deployment::start(balancer, cluster, position, nodes, &[]).await?,
+                cluster,
                 options,
-                &mut cluster,
-                &deployment,
                 kubernetes,
                 trial,
-                &mut share,
-                results,
-            );
-            measured.await.context(balancer.name.clone())?;
-            deployment.check_running()?;
-            // A new load balancer remembers no failed health checks.
-            cluster.process(Target::LoadBalancer)?.kill();
+            });
         }
+        measure(&mut columns, results).await?;
     }
     Ok(())
 }
 
-/// `share` is the CPU that an even share of the workload needs, if this round has measured it.
-async fn measure(
-    options: &Options,
-    cluster: &mut Cluster,
-    deployment: &Deployment<'_>,
-    kubernetes: &Path,
-    trial: &Trial,
-    share: &mut Option<f64>,
-    results: &mut Results,
-) -> Result<()> {
-    let clients: Vec<_> = deployment.nodes.iter().map(|node| &node.client).collect();
-    let away = match trial.twist {
-        Some(Twist::AllOnOne) => &APISERVERS[1..],
-        _ => &[],
-    };
-    let placement = if away.is_empty() {
-        0
-    } else {
-        PLACEMENT_SECONDS
-    };
-    for target in away {
-        cluster.begin(*target, Fault::Unreachable)?;
+async fn measure(columns: &mut [Column<'_>], results: &mut Results) -> Result<()> {
+    let mut workloads = try_join_all(columns.iter_mut().map(Column::start_clients)).await?;
+    let shares = try_join_all(columns.iter_mut().map(Column::calibrate)).await?;
+    let share = shares.iter().sum::<f64>() / shares.len() as f64;
+    let mut places = Vec::new();
+    for workload in &mut workloads {
+        let before = workload.take_events()?;
+        ensure!(
+            before.lost_leases == 0,
+            "leases were lost before the fault: is the machine starved?"
+        );
+        places.push(before.places);
     }
-    deployment.wait(placement).await;
-    let mut workload = Workload::start(cluster, kubernetes, "steady", &clients, WORKLOAD).await?;
-    deployment.wait(placement).await;
-    for target in away {
-        cluster.end(*target, Fault::Unreachable)?;
-    }
-    deployment
-        .wait(options.full_or_smoke(WARM_UP_SECONDS, 1))
-        .await;
-    let (began, cpu) = (Instant::now(), apiserver_cpu(cluster)?);
-    deployment
-        .wait(options.full_or_smoke(CALIBRATION_SECONDS, 1))
-        .await;
-    let used = apiserver_cpu(cluster)?.saturating_sub(cpu);
-    let cores = used.div_duration_f64(began.elapsed());
-    let share = *share.get_or_insert(COST_WHEN_SATURATED * cores / APISERVERS.len() as f64);
-    let before = workload.take_events()?;
-    ensure!(
-        before.lost_leases == 0,
-        "leases were lost before the fault: is the machine starved?"
-    );
 
     let (began, cpu) = (Instant::now(), procfs::machine_cpu()?);
-    let mut quotas = Vec::new();
-    for (target, quota) in APISERVERS.iter().zip(trial.quotas) {
-        match quota {
-            Some(quota) => quotas.push(Quota::start(cluster.process(*target)?, quota * share)?),
-            None => cluster.begin(*target, Fault::Killed)?,
-        }
-    }
-    let mut heavy_client = None;
-    if trial.twist == Some(Twist::HeavyClient) {
-        let as_many_as = 2.0 * WORKLOAD.listers as f64 / APISERVERS.len() as f64;
-        let size = Size {
-            leaders: 0,
-            listers: 1,
-            interval: WORKLOAD.interval.div_f64(as_many_as),
-        };
-        let worker = &clients[clients.len() - 1..];
-        heavy_client = Some(Workload::start(cluster, kubernetes, "heavy", worker, size).await?);
-    }
-    let quarter = options.full_or_smoke(FAULT_SECONDS / 4, 1);
-    deployment.wait(quarter).await;
-    let mut starvation = None;
-    if trial.twist == Some(Twist::Starvation) {
-        let process = cluster.process(APISERVERS[0])?;
-        starvation = Some(Starvation::start(process, millis(20), millis(400))?);
-    }
-    deployment.wait(quarter).await;
-    drop(starvation);
-    deployment.wait(2 * quarter).await;
-    let events = workload.take_events()?;
+    let faults = columns.iter_mut().zip(&mut workloads);
+    let faults = faults.map(|(column, workload)| column.play_fault(workload, share));
+    let events = try_join_all(faults).await?;
     results.note_busy(began, cpu)?;
-    drop(heavy_client);
-    cluster.check_running()?;
 
-    let mut figures = figures(&events);
-    figures.push(("CPU of an even share, cores", share));
-    let names = [
-        "clients at the start: first apiserver",
-        "clients at the start: second apiserver",
-        "clients at the start: third apiserver",
-    ];
-    for (name, addr) in names.into_iter().zip(cluster.apiserver_addrs()) {
-        let placed = before.places.values().filter(|ip| **ip == addr.ip());
-        figures.push((name, placed.count() as f64));
+    for (index, column) in columns.iter_mut().enumerate() {
+        let mut figures = figures(&events[index]);
+        figures.push(("CPU of an even share, cores", share));
+        figures.push(("this column's own share, cores", shares[index]));
+        let names = [
+            "clients at the start: first apiserver",
+            "clients at the start: second apiserver",
+            "clients at the start: third apiserver",
+        ];
+        for (name, addr) in names.into_iter().zip(column.cluster.apiserver_addrs()) {
+            let placed = places[index].values().filter(|ip| **ip == addr.ip());
+            figures.push((name, placed.count() as f64));
+        }
+        results.add(column.trial.name, column.deployment.balancer, figures);
+        // A new load balancer remembers no failed health checks.
+        column.cluster.process(Target::LoadBalancer)?.kill();
     }
-    results.add(trial.name, deployment.balancer, figures);
     Ok(())
 }
 
-fn apiserver_cpu(cluster: &mut Cluster) -> Result<Duration> {
-    let cpu = |target: &Target| procfs::cpu(cluster.process(*target)?.pid());
-    APISERVERS.iter().map(cpu).sum()
+/// One balancer in one trial.
+struct Column<'t> {
+    deployment: Deployment<'t>,
+    cluster: &'t mut Cluster,
+    options: &'t Options,
+    kubernetes: &'t Path,
+    trial: &'t Trial,
+}
+
+impl Column<'_> {
+    async fn start_clients(&mut self) -> Result<Workload> {
+        let (away, placement) = match self.trial.twist {
+            Some(Twist::AllOnOne) => (&APISERVERS[1..], PLACEMENT_SECONDS),
+            _ => (&[][..], 0),
+        };
+        for target in away {
+            self.cluster.begin(*target, Fault::Unreachable)?;
+        }
+        self.deployment.wait(placement).await;
+        let workload = self.start("steady", &self.deployment.nodes, WORKLOAD);
+        let workload = workload.await?;
+        self.deployment.wait(placement).await;
+        for target in away {
+            self.cluster.end(*target, Fault::Unreachable)?;
+        }
+        self.wait(WARM_UP_SECONDS).await;
+        Ok(workload)
+    }
+
+    /// Returns the cores that an even share of the workload needs.
+    async fn calibrate(&mut self) -> Result<f64> {
+        let (began, cpu) = (Instant::now(), self.apiserver_cpu()?);
+        self.wait(CALIBRATION_SECONDS).await;
+        let used = self.apiserver_cpu()?.saturating_sub(cpu);
+        let cores = used.div_duration_f64(began.elapsed());
+        Ok(COST_WHEN_SATURATED * cores / APISERVERS.len() as f64)
+    }
+
+    async fn play_fault(&mut self, workload: &mut Workload, share: f64) -> Result<Events> {
+        let end = Instant::now() + secs(self.options.full_or_smoke(FAULT_SECONDS, 4));
+        let mut quotas = Vec::new();
+        for (target, quota) in APISERVERS.iter().zip(self.trial.quotas) {
+            match quota {
+                Some(quota) => {
+                    quotas.push(Quota::start(self.cluster.process(*target)?, quota * share)?);
+                }
+                None => self.cluster.begin(*target, Fault::Killed)?,
+            }
+        }
+        let mut heavy_client = None;
+        if self.trial.twist == Some(Twist::HeavyClient) {
+            let as_many_as = 2.0 * WORKLOAD.listers as f64 / APISERVERS.len() as f64;
+            let size = Size {
+                leaders: 0,
+                listers: 1,
+                interval: WORKLOAD.interval.div_f64(as_many_as),
+            };
+            let nodes = &self.deployment.nodes;
+            heavy_client = Some(self.start("heavy", &nodes[nodes.len() - 1..], size).await?);
+        }
+        if self.trial.twist == Some(Twist::Starvation) {
+            self.wait(FAULT_SECONDS / 4).await;
+            let process = self.cluster.process(APISERVERS[0])?;
+            let starvation = Starvation::start(process, millis(20), millis(400))?;
+            self.wait(FAULT_SECONDS / 4).await;
+            drop(starvation);
+        }
+        while Instant::now() < end {
+            self.deployment.wait(1).await;
+        }
+        let events = workload.take_events()?;
+        drop(heavy_client);
+        self.cluster.check_running()?;
+        let running = self.deployment.check_running();
+        running.context(self.deployment.balancer.name.clone())?;
+        Ok(events)
+    }
+
+    async fn start(&self, name: &str, nodes: &[Node], size: Size) -> Result<Workload> {
+        let clients: Vec<_> = nodes.iter().map(|node| &node.client).collect();
+        let started = Workload::start(self.cluster, self.kubernetes, name, &clients, size).await;
+        started.context(self.deployment.balancer.name.clone())
+    }
+
+    async fn wait(&self, seconds: u64) {
+        let seconds = self.options.full_or_smoke(seconds, 1);
+        self.deployment.wait(seconds).await;
+    }
+
+    fn apiserver_cpu(&mut self) -> Result<Duration> {
+        let cpu = |target: &Target| procfs::cpu(self.cluster.process(*target)?.pid());
+        APISERVERS.iter().map(cpu).sum()
+    }
 }
 
 fn figures(events: &Events) -> Vec<(&'static str, f64)> {
