@@ -296,10 +296,10 @@ impl ProbeLimits {
         answer: Duration::from_secs(5),
         reuse: Duration::ZERO,
     };
-    /// For a node's own apiserver while it is saturated. A handshake costs it ten times as much as the
-    /// answer. In return, the node hears later if only new connections fail.
-    pub(super) const OF_SPARING_PROBES: ProbeLimits = ProbeLimits {
-        reuse: Duration::from_secs(10),
+    /// For the frequent probes of a node's own apiserver. A handshake costs it several times as much as
+    /// the answer. In return, the node hears up to five seconds later if only new connections fail.
+    pub(super) const OF_OWN_PROBES: ProbeLimits = ProbeLimits {
+        reuse: Duration::from_secs(5),
         ..ProbeLimits::OF_PROBES
     };
     /// The timeouts for opening a ping connection.

@@ -1,5 +1,5 @@
 //! Checks one endpoint with *pings* (HTTP/2 PING frames on a long-lived connection) and *probes*
-//! (requests for `/readyz`, each on a new connection), and makes its [`Assessment`].
+//! (requests for `/readyz`), and makes its [`Assessment`].
 //!
 //! Private recorders keep the results. [`StrainRecord`] serves the rule for overload, and [`Pinger`],
 //! [`Dials`] and [`Readiness`] together give the health state:
@@ -480,15 +480,15 @@ impl Monitor {
             effects.push(Effect::Ping(self.endpoint, order));
         }
         if self.start_probe(now, context) {
-            effects.push(Effect::Probe(self.request(self.probe_limits(now))));
+            effects.push(Effect::Probe(self.request(self.probe_limits())));
         }
     }
 
-    fn probe_limits(&self, now: Moment) -> ProbeLimits {
+    fn probe_limits(&self) -> ProbeLimits {
         // After a failed connection, only a new one can show the recovery.
         let accepts = self.last_failure().is_none() && self.dials.was_last_accepted();
-        if self.entry.is_local() && accepts && self.strain.assess(now).is_saturated() {
-            ProbeLimits::OF_SPARING_PROBES
+        if self.entry.is_local() && accepts {
+            ProbeLimits::OF_OWN_PROBES
         } else {
             ProbeLimits::OF_PROBES
         }

@@ -1,7 +1,5 @@
 //! Tests how the figures of the apiservers' CPU decide whether clients leave a slow apiserver.
 
-use std::collections::BTreeSet;
-
 use super::evictions::FAILOVER_TIME;
 use super::*;
 
@@ -348,39 +346,5 @@ fn new_connections_do_not_all_follow_the_shortest_backlog() {
         let preferred = Vec::from_iter(node.routing().preferred());
         let expected = Vec::from_iter(expected.iter().copied().map(apiserver));
         assert_eq!(preferred, expected, "{server:?} {status:?}");
-    }
-}
-
-#[test]
-fn a_node_spares_its_apiserver_the_handshakes_of_probes_only_while_it_is_saturated() {
-    let mut node = Harness::new(&[1, 2]);
-    node.configure(Source::Local, &[1]);
-    for (used, server, reuses) in [
-        (500, Server::Status(200), false),
-        (1_000, Server::Status(200), true),
-        (1_000, Server::Closing, false),
-    ] {
-        node.set(1, server);
-        for second in 0..30 {
-            if second == 5 {
-                node.effects.clear();
-            }
-            node.push_cpu(2, [1_000, 1_000, 0]);
-            let (limit, used) = (secs(1), Duration::from_millis(used));
-            node.handle(Event::CpuSampled(CpuSample {
-                period: secs(1),
-                used,
-                spare: limit.saturating_sub(used),
-                limit,
-            }));
-            node.run_for(secs(1));
-        }
-        let probes = node.effects.iter().filter_map(|(_, effect)| match effect {
-            Effect::Probe(probe) => Some((probe.endpoint, !probe.limits.reuse.is_zero())),
-            _ => None,
-        });
-        let mut kinds = BTreeSet::from_iter(probes);
-        kinds.remove(&(apiserver(2), false));
-        assert_eq!(kinds, [(apiserver(1), reuses)].into(), "{used} {server:?}");
     }
 }

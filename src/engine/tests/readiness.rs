@@ -1,5 +1,7 @@
 //! Tests how probes and statuses decide which apiservers get new connections.
 
+use std::collections::BTreeSet;
+
 use super::*;
 
 impl Harness {
@@ -97,4 +99,22 @@ fn one_refused_renewal_of_the_ping_connection_is_soon_forgotten() {
     node.set(1, Server::Status(200));
     node.run_for(secs(3));
     assert!(node.is_preferred(1));
+}
+
+#[test]
+fn only_the_probes_of_the_own_apiserver_share_a_connection_while_it_accepts() {
+    let mut node = Harness::new(&[1, 2]);
+    node.configure(Source::Local, &[1]);
+    for (server, reuses) in [(Server::Status(200), true), (Server::Closing, false)] {
+        node.set(1, server);
+        node.run_for(secs(5));
+        node.effects.clear();
+        node.run_for(secs(30));
+        let probes = node.effects.iter().filter_map(|(_, effect)| match effect {
+            Effect::Probe(probe) => Some((probe.endpoint, !probe.limits.reuse.is_zero())),
+            _ => None,
+        });
+        let expected = [(apiserver(1), reuses), (apiserver(2), false)];
+        assert_eq!(BTreeSet::from_iter(probes), expected.into(), "{server:?}");
+    }
 }
