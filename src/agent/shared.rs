@@ -93,7 +93,7 @@ impl Conditions {
     /// may run without one.
     pub(crate) fn findings(&self) -> Vec<Finding> {
         let mut findings = self.root.findings.clone();
-        findings.extend(self.root.check_version());
+        findings.extend(self.root.check_build());
         findings.extend(self.socket_problem.clone());
         if let Some(error) = &self.reload_error {
             findings.push(Finding::degraded(

@@ -13,6 +13,7 @@ use crate::admin::status::PodStatus;
 use crate::agent::reporting::root_problems::{Counts, PathCheck, RootReport};
 use crate::protection::verdict::{Finding, Level};
 use crate::support::text::printable;
+use crate::world::real::build_id;
 
 /// Limits the length of a finding's reason, because an error may quote a long server response.
 const MAX_REASON_BYTES: usize = 1_000;
@@ -134,6 +135,7 @@ impl Problems {
             pods: self.pods.borrow().clone(),
             steering_ends: self.steering_ends.get(),
             version: Some(env!("CARGO_PKG_VERSION").to_owned()),
+            build: build_id().map(str::to_owned),
         };
         // Send only changes, so that the agent is not woken after every reconcile.
         if report != *self.report.borrow() {

@@ -13,7 +13,7 @@ use crate::admin::status::PodStatus;
 use crate::config::Config;
 use crate::protection::verdict::{Finding, LastPathCheck, Paths};
 use crate::support::metrics::{Kind, Metrics};
-use crate::world::real::uptime;
+use crate::world::real::{build_id, uptime};
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct RootReport {
@@ -28,6 +28,9 @@ pub(crate) struct RootReport {
     /// The root service's version. The first release does not tell it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) version: Option<String>,
+    /// Its [`build_id`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) build: Option<String>,
 }
 
 /// Counts of the connection resets and redirect repairs made since the root service started.
@@ -107,18 +110,22 @@ impl RootReport {
         [self.counts.bypass_resets, self.counts.lost_resets, in_pods]
     }
 
-    /// A root service of another version may not understand the agent's orders.
-    pub(crate) fn check_version(&self) -> Option<Finding> {
+    /// A root service of another build may not understand the agent's orders.
+    pub(crate) fn check_build(&self) -> Option<Finding> {
         let (own, other) = (env!("CARGO_PKG_VERSION"), self.version.as_deref());
-        (*self != RootReport::default() && other != Some(own)).then(|| {
-            Finding::degraded(
-                format!(
-                    "the agent is version {own}, but the root service is {}",
-                    other.unwrap_or("older")
-                ),
-                "run `systemctl restart prismesh-root prismesh`",
-            )
-        })
+        let builds = build_id().zip(self.build.as_deref());
+        let reason = if *self == RootReport::default() {
+            return None;
+        } else if other != Some(own) {
+            let other = other.unwrap_or("older");
+            format!("the agent is version {own}, but the root service is {other}")
+        } else if builds.is_some_and(|(own, other)| own != other) {
+            format!("the agent and the root service are different builds of version {own}")
+        } else {
+            return None;
+        };
+        let advice = "run `systemctl restart prismesh-root prismesh`";
+        Some(Finding::degraded(reason, advice))
     }
 
     /// The counts of pods. Rules that a stalled root service may not have renewed do not count.
@@ -176,7 +183,7 @@ mod tests {
                 pods: Some(PodStatus::default()),
                 ..RootReport::default()
             };
-            report.check_version().map(|finding| finding.reason)
+            report.check_build().map(|finding| finding.reason)
         };
         assert!(
             finding(None)
@@ -189,6 +196,20 @@ mod tests {
                 .ends_with("the root service is 9.9")
         );
         assert_eq!(finding(Some(env!("CARGO_PKG_VERSION"))), None);
-        assert_eq!(RootReport::default().check_version(), None);
+        assert_eq!(RootReport::default().check_build(), None);
+    }
+
+    #[test]
+    fn a_root_service_of_another_build_is_named() {
+        for (build, differs) in [(Some("0123"), true), (build_id(), false), (None, false)] {
+            let report = RootReport {
+                version: Some(env!("CARGO_PKG_VERSION").to_owned()),
+                build: build.map(str::to_owned),
+                ..RootReport::default()
+            };
+            let reason = report.check_build().map(|finding| finding.reason);
+            let names_builds = reason.map(|reason| reason.contains("different builds"));
+            assert_eq!(names_builds, differs.then_some(true), "{build:?}");
+        }
     }
 }

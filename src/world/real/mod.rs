@@ -1,6 +1,7 @@
 //! The production implementations of the I/O traits: sockets, files and the wall clock.
 
 mod apiserver_cpu;
+mod build_id;
 mod datagram;
 mod link;
 mod net;
@@ -17,6 +18,7 @@ mod uptime;
 mod wall;
 
 pub(crate) use apiserver_cpu::sample_apiserver;
+pub(crate) use build_id::build_id;
 pub use datagram::{RealDatagram, RealDatagramSocket};
 pub(crate) use datagram::{is_own_address, lacks_route, reaches, routable, source_for};
 pub(crate) use link::Link;
