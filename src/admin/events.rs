@@ -18,6 +18,8 @@ pub(crate) struct ClusterEvent {
     pub kind: String,
     /// The name of the apiserver's node, or else the endpoint's address.
     pub apiserver: Option<String>,
+    /// That endpoint is a load balancer.
+    pub load_balancer: bool,
     /// That of an eviction.
     pub reason: Option<String>,
     pub text: String,
@@ -44,6 +46,7 @@ impl ClusterEvent {
             ago_s: age.as_secs_f64(),
             kind: entry.kind().to_owned(),
             apiserver: (!entry.server.is_empty()).then(|| entry.server.clone()),
+            load_balancer: entry.is_load_balancer,
             reason: entry.reason().map(str::to_owned),
             text: entry.to_string(),
             nodes,

@@ -473,6 +473,8 @@ pub enum Notice {
         from: HealthState,
         to: HealthState,
         reason: String,
+        /// The endpoint is a load balancer whose silence may be only that of an apiserver behind it.
+        is_excused: bool,
     },
     /// The endpoint has not been ready for longer than a restart takes.
     FaultLasts {

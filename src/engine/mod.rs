@@ -474,6 +474,7 @@ impl Engine {
                     from,
                     to,
                     reason,
+                    is_excused: monitor.is_excused() && to == HealthState::Suspect,
                 },
                 Transition::FaultLasts => Notice::FaultLasts { endpoint, reason },
             }));

@@ -155,6 +155,12 @@ impl Gossip {
         });
     }
 
+    /// Lets the journal tell these endpoints from apiservers.
+    pub(crate) fn set_load_balancers(&self, endpoints: &[Endpoint]) {
+        let addresses = endpoints.iter().map(ToString::to_string).collect();
+        self.task.protocol.lock().journal.load_balancers = addresses;
+    }
+
     pub(crate) fn see(&self, endpoint: Endpoint, sight: Sight) {
         self.task
             .protocol

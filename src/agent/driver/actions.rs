@@ -16,6 +16,8 @@ pub(super) fn record(notice: &Notice, config: &Config, gossip: &Gossip) {
             endpoint,
             to,
             ref reason,
+            // The apiserver's fault has its own entry.
+            is_excused: false,
             ..
         } => {
             let sight = match to {

@@ -37,6 +37,17 @@ pub(super) fn configured(config: &Config, resolved: &Resolved) -> Vec<Configured
     configured
 }
 
+/// The endpoints that are configured only as load balancers.
+pub(super) fn load_balancers(config: &Config, resolved: &Resolved) -> Vec<Endpoint> {
+    let all = configured(config, resolved);
+    let is_load_balancer = |endpoint: &Endpoint| {
+        let mut same = all.iter().filter(|known| known.endpoint == *endpoint);
+        same.all(|known| known.source == Source::LoadBalancer)
+    };
+    let endpoints = all.iter().map(|known| known.endpoint);
+    endpoints.filter(is_load_balancer).collect()
+}
+
 fn add(
     configured: &mut Vec<Configured>,
     source: Source,

@@ -207,7 +207,7 @@ impl Driver {
             gossip.add_contacts(&self.learnt.borrow().peers);
             gossip
         });
-        self.configure_seeds();
+        self.configure_gossip();
     }
 
     fn follow_pause(&mut self) -> Event {
@@ -237,7 +237,7 @@ impl Driver {
         self.dispatch(Event::Records(news.records));
     }
 
-    fn configure_seeds(&self) {
+    fn configure_gossip(&self) {
         let (Some(gossip), Some(settings)) = (self.gossip.get(), &self.config.gossip) else {
             return;
         };
@@ -245,12 +245,13 @@ impl Driver {
         let addresses = settings.seeds.iter().filter_map(|seed| resolved.get(seed));
         let addresses = addresses.flatten().copied().collect();
         gossip.set_seeds((!settings.seeds.is_empty()).then_some(addresses));
+        gossip.set_load_balancers(&endpoints::load_balancers(&self.config, &resolved));
     }
 
     /// Passes the configured seeds and endpoints, as currently resolved, to gossip, the proxy and
     /// the engine.
     fn configure_endpoints(&mut self) {
-        self.configure_seeds();
+        self.configure_gossip();
         let resolved = self.inputs.resolved.borrow().clone();
         self.proxy
             .set_redirected(endpoints::redirected(&self.config, &resolved));
@@ -427,6 +428,7 @@ fn log(notice: &Notice, prober: &dyn Prober) {
             from,
             to,
             reason,
+            ..
         } => {
             info!(%endpoint, from = from.as_str(), to = to.as_str(), reason, "health state changed");
             if *to == HealthState::NotReady

@@ -71,6 +71,7 @@ pub(crate) struct Entry {
     pub(crate) topic: Topic,
     /// The name of the apiserver's node, or else the endpoint's address; empty without an endpoint.
     pub(crate) server: String,
+    pub(crate) is_load_balancer: bool,
     pub(crate) began: Instant,
     /// When the last of its actions began.
     latest: Instant,
@@ -104,15 +105,16 @@ impl Entry {
         [0, 1].map(|place| shares().map(|share| u64::from(share.counts[place])).sum())
     }
 
-    /// An apiserver that starts looks hung, but has no clients that could notice.
+    /// An apiserver that starts looks hung, but has no clients that could notice. An eviction that is
+    /// held back counts no pods, so it may have an effect wherever pods can be.
     fn has_effect(&self) -> bool {
-        let needs_clients = matches!(
-            self.topic,
-            Topic::Done(Subject {
-                kind: ActionKind::Evicted | ActionKind::Stayed,
-                ..
-            })
-        );
+        let needs_clients = match self.topic {
+            Topic::Done(subject) => {
+                self.is_load_balancer
+                    || matches!(subject.kind, ActionKind::Evicted | ActionKind::Stayed)
+            }
+            Topic::Seen(_) => false,
+        };
         !needs_clients || self.counts() != [0; 2]
     }
 }
@@ -123,6 +125,8 @@ pub(crate) struct Journal {
     entries: VecDeque<Entry>,
     /// The servers whose last entry says that they are not ready.
     unready: BTreeSet<String>,
+    /// The addresses of this node's load balancers.
+    pub(super) load_balancers: BTreeSet<String>,
     pub(super) cluster_size: u32,
     /// The time of the first tick.
     started: Option<Instant>,
@@ -204,6 +208,7 @@ impl Journal {
     fn push(&mut self, began: Instant, topic: Topic, server: String) -> usize {
         self.entries.push_back(Entry {
             topic,
+            is_load_balancer: self.load_balancers.contains(&server),
             server,
             began,
             latest: began,

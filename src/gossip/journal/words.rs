@@ -28,8 +28,15 @@ impl Entry {
         }
     }
 
+    fn server_in_words(&self) -> String {
+        match self.is_load_balancer {
+            true => format!("the load balancer {}", self.server),
+            false => self.server.clone(),
+        }
+    }
+
     fn describe(&self, subject: Subject) -> String {
-        let (server, count) = (&self.server, self.nodes().count());
+        let (server, count) = (self.server_in_words(), self.nodes().count());
         let who = match self.nodes().next() {
             Some(name) if count == 1 => name.to_owned(),
             _ if self.is_partial => format!("at least {count} nodes"),
@@ -81,7 +88,7 @@ impl Entry {
 
 impl Display for Entry {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        let server = &self.server;
+        let server = self.server_in_words();
         match &self.topic {
             Topic::Seen(Sight::NotReady(evidence)) => {
                 write!(f, "{server} is not ready for this node: {evidence}")
