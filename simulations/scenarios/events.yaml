@@ -10,4 +10,5 @@ steps:
   - {at: 20s, lasts: 12s, apiserver: {of: cp-2, mode: hung}}
   - {at: 44s, agent-restart: {of: [cp-1, worker-3]}}
   - {at: 50s, drop-flows: {of: worker-4}}
+  - {at: 66s, balancer: {mode: refusing}}
 lasts: 85s

@@ -193,16 +193,41 @@ lasts: 20s"
     assert!(median < 12, "{external}");
 }
 
-#[test]
-#[ignore = "computes for long: .ci/run long-tests"]
-fn the_events_tell_one_fault_once_despite_a_partition_and_restarts() {
+/// What the control-plane nodes log as events in a scenario that keeps its promises.
+fn events(scenario: &str) -> String {
     let output = Command::new(env!("CARGO_BIN_EXE_simulations"))
         .current_dir(SCENARIOS)
-        .args(["run", "--cluster", "events.yaml"])
+        .args(["run", "--cluster", scenario])
         .env("RUST_LOG", "prismesh::gossip::journal=info")
         .output()
         .expect("it starts");
-    let log = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8_lossy(&output.stderr).into_owned()
+}
+
+#[test]
+#[ignore = "computes for long: .ci/run long-tests"]
+fn only_upgraded_nodes_pause_and_report() {
+    let log = events("mixed-versions.yaml");
+    let count = |text: &str| log.matches(&format!("text=\"{text}")).count();
+    // Five nodes are upgraded, and two of them are control-plane nodes.
+    for entry in [
+        "resets are paused",
+        "5 of 9 nodes stayed on cp-2 (dead), because of the pause",
+        "resets are resumed",
+        "5 of 9 nodes left cp-3 (dead)",
+    ] {
+        assert_eq!(count(entry), 2, "{entry}: {log}");
+    }
+    // Pings through the load balancer have ended at the hung apiservers, which is no fault of its own.
+    assert!(!log.contains("may lead to"), "{log}");
+    assert!(!log.contains("stayed on the load balancer"), "{log}");
+}
+
+#[test]
+#[ignore = "computes for long: .ci/run long-tests"]
+fn the_events_tell_one_fault_once_despite_a_partition_and_restarts() {
+    let log = events("events.yaml");
     let count = |text: &str| log.matches(&format!("text=\"{text}")).count();
     // Each control-plane node logs an entry when it has settled, and again if nodes join it.
     assert_eq!(count("7 of 9 nodes left cp-2 (dead)"), 3, "{log}");
@@ -210,6 +235,8 @@ fn the_events_tell_one_fault_once_despite_a_partition_and_restarts() {
     // The two restarted agents have forgotten their part, and cp-1 knows that it may lack some.
     assert_eq!(count("at least 7 nodes left cp-2 (dead)"), 1, "{log}");
     assert_eq!(count("cp-2 is ready again"), 3, "{log}");
+    let refuses = "the load balancer 10.0.0.10:6443 is not ready for this node: refused";
+    assert_eq!(count(refuses), 3, "{log}");
     let alone = |line: &&str| line.contains("(cut_off)") && line.contains("No other node");
     let cut_off = Vec::from_iter(log.lines().filter(alone));
     assert!(!cut_off.is_empty(), "{log}");

@@ -1,7 +1,7 @@
 //! When an operator's order to pause is in force on a node.
 
 use super::record::{Record, gossips, has_agent};
-use crate::sim::model::state::{MachineId, Ms};
+use crate::sim::model::state::{MachineId, Ms, State};
 use crate::sim::plan::Fault;
 
 /// An order reaches a node with working gossip within this time, and its end differs by less.
@@ -40,8 +40,8 @@ impl Record<'_> {
     /// control-plane node that has heard it at once.
     fn has_heard(&self, node: MachineId, order: &Order, by: Ms) -> bool {
         let talks = |one, other, from, to| {
-            self.history
-                .throughout(from, to, |state| gossips(state, one, other))
+            let passes = |state: &State| gossips(state, one, other);
+            self.are_current(one, other) && self.history.throughout(from, to, passes)
         };
         let heard = order.at + ORDER_TIME;
         let hears_at_once = |node| {
@@ -72,6 +72,7 @@ impl Record<'_> {
             .iter()
             .rposition(|order| self.has_heard(node, order, from));
         let mut possible = orders.iter().skip(newest_heard.unwrap_or(0));
-        possible.any(|order| order.at <= to && from < order.end + ORDER_TIME)
+        !self.nodes[node].is_first_release
+            && possible.any(|order| order.at <= to && from < order.end + ORDER_TIME)
     }
 }

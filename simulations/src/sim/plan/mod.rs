@@ -131,6 +131,9 @@ pub(crate) struct NodeGroup {
     /// Whether the nodes run an apiserver.
     pub(crate) control_plane: bool,
     pub(crate) zone: u8,
+    /// Whether the nodes gossip as version 0.1.0-rc.1 does.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) first_release: bool,
 }
 
 impl Default for NodeGroup {
@@ -140,6 +143,7 @@ impl Default for NodeGroup {
             count: 1,
             control_plane: false,
             zone: 0,
+            first_release: false,
         }
     }
 }
@@ -149,6 +153,7 @@ impl Default for NodeGroup {
 pub(crate) struct Node {
     pub(crate) name: String,
     pub(crate) is_control_plane: bool,
+    pub(crate) is_first_release: bool,
     pub(crate) zone: u8,
 }
 
@@ -323,6 +328,7 @@ impl Cluster {
                 nodes.push(Node {
                     name: format!("{prefix}-{count}"),
                     is_control_plane: group.control_plane,
+                    is_first_release: group.first_release,
                     zone: group.zone,
                 });
             }

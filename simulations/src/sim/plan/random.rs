@@ -19,10 +19,10 @@ pub(crate) fn plan(number: u64) -> Plan {
     let near = RoundTrip(2.0);
     let far = RoundTrip(*[2.0, 2.0, 10.0, 40.0].choose(rng).expect("a choice"));
     let group = |count, control_plane, zone| NodeGroup {
-        name: None,
         count,
         control_plane,
         zone,
+        ..NodeGroup::default()
     };
     let cluster = Cluster {
         zones: vec![vec![near, far], vec![far, near]],

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use anyhow::Result;
-use prismesh::internal::gossip::Keyring;
+use prismesh::internal::gossip::{Cipher, Keyring};
 use rand::RngExt as _;
 use serde_json::json;
 use tokio::sync::mpsc;
@@ -23,6 +24,7 @@ use crate::sim::model::world::Sim;
 use crate::sim::model::world::host::Host;
 use crate::sim::plan::{Cluster, Node, RoundTrip};
 
+const CLUSTER: &str = "simulated";
 const GOSSIP_PORT: u16 = 7447;
 const JITTER: f64 = 0.1;
 /// Nodes start at one of this many moments. The number is small, because the run's history stores
@@ -104,9 +106,10 @@ impl LiveCluster {
         let cluster = &job.plan.cluster;
         let signing = Keyring::random();
         let verify_only = Keyring::parse(signing.verify_only_text().as_bytes())?;
+        let cipher = Arc::new(Cipher::new(&signing, CLUSTER));
         let gossip_address = |seed| SocketAddr::new(address(seed), GOSSIP_PORT);
         let mut shared = json!({
-            "cluster": "simulated",
+            "cluster": CLUSTER,
             // Both stay empty: the simulator passes the keys in directly, and models certificate
             // checks.
             "keyring-data": "",
@@ -146,6 +149,7 @@ impl LiveCluster {
                 // The file's lines come first, so that an error has their numbers.
                 config: format!("{}\n{lines}", cluster.config),
                 keyring: if is_member { &signing } else { &verify_only }.clone(),
+                first_release: node.is_first_release.then(|| cipher.clone()),
             };
             let (sender, commands) = mpsc::unbounded_channel();
             self.agents.push(sender);
