@@ -333,8 +333,9 @@ impl GossipProtocol {
         self.push(now, false);
     }
 
-    /// Also reports the actions that have no answer yet.
+    /// Also reports the actions that have no answer yet, and logs the events that have not settled.
     pub(super) fn push_last(&mut self, now: Instant) {
+        self.journal.log(now, Duration::ZERO);
         self.contacts.report_now(now, self.actions.revision);
         self.serial += 1;
         self.push(now, true);

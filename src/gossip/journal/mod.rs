@@ -106,7 +106,7 @@ impl Entry {
     }
 
     /// An apiserver that starts looks hung, but has no clients that could notice. An eviction that is
-    /// held back counts no pods, so it may have an effect wherever pods can be.
+    /// held back does not count pods, so it matters even without connections, except at a load balancer.
     fn has_effect(&self) -> bool {
         let needs_clients = match self.topic {
             Topic::Done(subject) => {
@@ -243,8 +243,13 @@ impl Journal {
     pub(super) fn tick(&mut self, now: Instant) {
         self.started.get_or_insert(now);
         self.entries.retain(|entry| now < entry.latest + RETENTION);
+        self.log(now, SETTLING_TIME);
+    }
+
+    /// Logs the entries that no node has joined for `settling_time`, unless they are logged.
+    pub(super) fn log(&mut self, now: Instant, settling_time: Duration) {
         for entry in &mut self.entries {
-            if entry.unlogged.is_some_and(|at| now >= at + SETTLING_TIME) && entry.has_effect() {
+            if entry.unlogged.is_some_and(|at| now >= at + settling_time) && entry.has_effect() {
                 entry.unlogged = None;
                 let (text, ago_s) = (entry.to_string(), (now - entry.began).as_secs());
                 // The log limits each statement by itself, so reports do not displace this node's lines.
