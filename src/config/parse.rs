@@ -54,11 +54,13 @@ pub(super) fn node(text: &str) -> Result<String, InvalidValue> {
     ))
 }
 
-/// An address to listen on. Port 0 is allowed.
-pub(super) fn listen(text: &str) -> Result<SocketAddr, InvalidValue> {
+/// An address to listen on. Port 0 is allowed. An error suggests the `usual` port.
+pub(super) fn listen(text: &str, usual: u16) -> Result<SocketAddr, InvalidValue> {
     let addr = socket_addr(
         text,
-        "write IP:PORT, such as 127.0.0.1:7445 or [::1]:7445; port 0 takes a free port",
+        &format!(
+            "write IP:PORT, such as 127.0.0.1:{usual} or [::1]:{usual}; port 0 takes a free port"
+        ),
     )?;
     if addr.ip().is_multicast() {
         return Err(InvalidValue::new(
@@ -438,23 +440,23 @@ mod tests {
 
     #[test]
     fn port_0_is_for_listeners_only() {
-        assert!(listen("127.0.0.1:0").is_ok());
+        assert!(listen("127.0.0.1:0", 7445).is_ok());
         assert!(destination("127.0.0.1:0").is_err());
-        assert!(listen("[::]:7447").is_ok());
+        assert!(listen("[::]:7447", 7445).is_ok());
         assert!(destination("[::]:7447").is_err());
         assert!(
-            listen("localhost:7445")
+            listen("localhost:7445", 7445)
                 .unwrap_err()
                 .to_string()
                 .contains("is not an IP address")
         );
         assert!(
-            listen("127.0.0.1:70000")
+            listen("127.0.0.1:70000", 7445)
                 .unwrap_err()
                 .to_string()
                 .contains("is not a port")
         );
-        assert!(listen("239.0.0.1:7447").is_err());
+        assert!(listen("239.0.0.1:7447", 7445).is_err());
     }
 
     #[test]
@@ -572,7 +574,7 @@ mod tests {
         #[test]
         fn no_text_makes_a_parser_panic(text in ".{0,80}") {
             let _ = text.parse::<ConfiguredEndpoint>();
-            let _ = listen(&text);
+            let _ = listen(&text, 7445);
             let _ = destination(&text);
             let _ = network(&text);
             let _ = node(&text);
@@ -592,7 +594,7 @@ mod tests {
                 prop_assert_ne!(endpoint.address.port, 0);
                 prop_assert_eq!(&endpoint.to_string().parse::<ConfiguredEndpoint>().unwrap(), &endpoint);
             }
-            let _ = listen(&text);
+            let _ = listen(&text, 7445);
         }
     }
 }

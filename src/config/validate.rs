@@ -191,7 +191,8 @@ fn node(given: &Settings) -> Result<String, ConfigError> {
 fn listen(given: &Settings) -> Result<Vec<Listen>, ConfigError> {
     let is_explicit = given.is_explicit("listen");
     let mut listen: Vec<Listen> = Vec::new();
-    for (index, addr) in given.list("listen", parse::listen)?.into_iter().enumerate() {
+    let addrs = given.list("listen", |text| parse::listen(text, 7445))?;
+    for (index, addr) in addrs.into_iter().enumerate() {
         if addr.port() != 0 && listen.iter().any(|earlier| earlier.addr == addr) {
             let origin = given.origin("listen").of_item(index);
             return Err(origin.error(
@@ -209,7 +210,7 @@ fn listen(given: &Settings) -> Result<Vec<Listen>, ConfigError> {
 }
 
 pub(super) fn admin_addr(given: &Settings) -> Result<SocketAddr, ConfigError> {
-    given.required("admin", parse::listen)
+    given.required("admin", |text| parse::listen(text, 7446))
 }
 
 fn admin(given: &Settings, listen: &[Listen]) -> Result<Listen, ConfigError> {
@@ -232,7 +233,7 @@ fn gossip(given: &Settings) -> Result<Option<GossipConfig>, ConfigError> {
     let seeds = given.list("seeds", str::parse)?;
     let listen = given.required("gossip-listen", |text| match text {
         _ if parse::is_off(text) => Ok(None),
-        _ => parse::listen(text).map(Some),
+        _ => parse::listen(text, 7447).map(Some),
     })?;
     let Some(addr) = listen else { return Ok(None) };
     if given.keyring.is_none() && given.keyring_data.is_none() {

@@ -120,6 +120,14 @@ fn rejected(more: &str) -> String {
 }
 
 #[test]
+fn an_address_without_a_port_is_told_the_port_of_its_setting() {
+    for (flag, port) in [("listen", 7445), ("admin", 7446), ("gossip-listen", 7447)] {
+        let error = rejected(&format!("--{flag} 127.0.0.2"));
+        assert!(error.contains(&format!("127.0.0.1:{port}")), "{error}");
+    }
+}
+
+#[test]
 fn the_defaults_are_the_documented_ones() {
     let config = good("");
     let shown = |listen: &Listen| (listen.addr.to_string(), listen.is_explicit);
