@@ -90,7 +90,7 @@ pub(super) struct Assessment {
 pub(super) enum Standing {
     #[default]
     Usual,
-    /// The apiserver is saturated and still answers, and no other has room. So it ranks as if its pings
+    /// The apiserver is saturated and still answers, and no other is better. So it ranks as if its pings
     /// and its `/readyz` were on time, and its handshakes are not replayed.
     KeepsClients,
     /// Clients are leaving another apiserver as slow, and must not go to this one. It ranks as slow.

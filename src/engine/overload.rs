@@ -22,7 +22,9 @@
 //! unanswered for seconds. So on a saturated apiserver, these *symptoms* need the same room, for their
 //! first 20 s, and for as long as its pings show a backlog.
 //!
-//! Such an apiserver also keeps its share of new connections while no other has room ([`standing`]).
+//! Such an apiserver also keeps its share of new connections while no other has room ([`standing`]). If
+//! its backlog makes `/readyz` fail, another one need only be on time: a leader that has lost its lease
+//! there would lose it again.
 //!
 //! A cause may follow its clients, as a heavy client does. So an apiserver that this node has left as
 //! slow is no target for five minutes. The exception is one whose use had fallen, if the clients now
@@ -34,7 +36,7 @@ use std::time::Duration;
 
 use super::assessment::{Assessment, Standing};
 use super::cpu::Cpu;
-use super::endpoint::Endpoint;
+use super::endpoint::{Endpoint, HealthState};
 use super::event::StayReason;
 use super::ping_history::FAULT_INTERVALS;
 use super::pinger::OVERLOAD_INTERVALS;
@@ -180,23 +182,28 @@ pub(super) fn standing(endpoint: &Assessment, all: &[Assessment]) -> Standing {
     if endpoint.strain.is_avoided {
         return Standing::Avoided;
     }
-    let mut others = all
-        .iter()
-        .filter(|other| other.endpoint != endpoint.endpoint);
     let Some(cpu) = endpoint.strain.cpu else {
         return Standing::Usual;
     };
     let still_answers = endpoint.pings.unanswered() < FAULT_INTERVALS
         && !endpoint.pings.is_unreachable()
         && !endpoint.has_failed_connection;
-    let may_have_room = |other: &Assessment| {
+    // Requests that wait for as long as `/readyz` does cost leases, so only the excess goes elsewhere.
+    let fails_requests =
+        endpoint.state_while_answering != HealthState::Ready || endpoint.is_recovering;
+    let is_better = |other: &Assessment| {
         let has_room = |figures: Cpu| figures.has_margin() || figures.can_replace(cpu);
-        other.is_reference(false) && other.strain.cpu.is_none_or(has_room)
+        other.endpoint != endpoint.endpoint
+            && other.is_reference(false)
+            && (other.strain.cpu.is_none_or(has_room)
+                || fails_requests
+                    && !other.is_recovering
+                    && other.pings.is_good_for(FAULT_INTERVALS))
     };
     if explains_symptoms(endpoint)
         && still_answers
         && !endpoint.strain.is_starved
-        && !others.any(may_have_room)
+        && !all.iter().any(is_better)
     {
         Standing::KeepsClients
     } else {

@@ -331,20 +331,27 @@ fn a_single_retransmission_does_not_end_the_excuse_of_a_backlog() {
 #[test]
 fn new_connections_do_not_all_follow_the_shortest_backlog() {
     use ApiserverState::{NoAnswer, NotReady, Ready, WithoutEtcd};
-    for (server, status, expected) in [
-        (LATE, Ready, &[1, 2, 3][..]),
-        (LATE, WithoutEtcd, &[1, 2, 3]),
-        (LATE, NoAnswer, &[1, 2, 3]),
-        (LATE, NotReady, &[2, 3]),
-        (Server::WithoutEtcd, WithoutEtcd, &[2, 3]),
+    let slow = |ms| Server::Slow(Duration::from_millis(ms));
+    let (on_time, late) = ([slow(80), Server::Status(200)], [slow(600), slow(800)]);
+    for (server, status, others, expected) in [
+        (LATE, Ready, on_time, &[1, 2, 3][..]),
+        (LATE, WithoutEtcd, late, &[1, 2, 3]),
+        (LATE, NoAnswer, late, &[1, 2, 3]),
+        // A leader that has lost its lease to this backlog does not return to it.
+        (LATE, WithoutEtcd, on_time, &[2, 3]),
+        (LATE, NoAnswer, on_time, &[2, 3]),
+        (LATE, NotReady, on_time, &[2, 3]),
+        (LATE, NotReady, late, &[2, 3]),
+        (Server::WithoutEtcd, WithoutEtcd, on_time, &[2, 3]),
     ] {
         let mut node = node_with(1, [FULL; 3]);
         node.set(1, server);
-        node.set(2, Server::Slow(Duration::from_millis(80)));
+        node.set(2, others[0]);
+        node.set(3, others[1]);
         node.announce(1, status);
         play(&mut node, [FULL; 3], 15);
         let preferred = Vec::from_iter(node.routing().preferred());
         let expected = Vec::from_iter(expected.iter().copied().map(apiserver));
-        assert_eq!(preferred, expected, "{server:?} {status:?}");
+        assert_eq!(preferred, expected, "{server:?} {status:?} {others:?}");
     }
 }
