@@ -1,7 +1,7 @@
 //! Decides when one endpoint gets its next probe, and limits the rate of TLS handshakes with it.
 //!
-//! Every probe and every new ping connection costs the apiserver a handshake, so one token bucket
-//! limits both. The node's own apiserver is exempt, because this node probes it on behalf of the
+//! A probe of a remote apiserver costs it a handshake, as a new ping connection does, so one token
+//! bucket limits both. The node's own apiserver is exempt, because this node probes it on behalf of the
 //! whole cluster.
 
 use std::time::Duration;

@@ -9,9 +9,9 @@
 //! - If this node lacks the resources for a probe, the outcome is [`ProbeOutcome::LocalError`],
 //!   which says nothing about the endpoint.
 //!
-//! Most probes use a new connection. Its ClientHello is as large as client-go's, so that a network
-//! that drops large packets fails probes as well as clients. The `engine` module schedules probes
-//! and interprets their outcomes.
+//! A probe uses a new connection, unless its limits allow a kept one. The ClientHello is as large as
+//! client-go's, so that a network that drops large packets fails probes as well as clients. The
+//! `engine` module schedules probes and interprets their outcomes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -36,7 +36,7 @@ var allLeases = schema.GroupVersionResource{Group: "coordination.k8s.io", Versio
 //	list ok|failed
 //	renewal IP SECONDS     an attempt to renew a lease has ended; IP has answered that leader last
 //	ping IP SECONDS        an API server has answered an HTTP/2 PING, on a direct connection
-//	lost NAME IP           a leader has lost its lease there. It connects again, as after a restart, and tries to acquire it
+//	lost                   a leader has lost its lease. It connects again, as after a restart, and tries to acquire it
 //	leaderless COUNT       once a second: the number of leaders without a lease
 func runWorkload(ctx context.Context, args []string) error {
 	flags := flag.NewFlagSet("workload", flag.ExitOnError)
@@ -135,7 +135,7 @@ func (client *worker) lead(ctx context.Context, watches bool, leading *atomic.In
 		},
 		OnStoppedLeading: func() {
 			leading.Add(-1)
-			report("lost", client.name, client.server.Load())
+			report("lost")
 		},
 	}))
 }

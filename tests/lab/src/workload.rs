@@ -132,7 +132,7 @@ impl Workload {
                     let pings = events.pings.entry(ip.parse()?).or_default();
                     pings.push(seconds.parse()?);
                 }
-                ["lost", ..] => events.lost_leases += 1,
+                ["lost"] => events.lost_leases += 1,
                 ["leaderless", count] => events.seconds_without_lease += count.parse::<usize>()?,
                 // client-go logs there too.
                 _ => {}
