@@ -17,7 +17,7 @@ const MEAN_TIME: Duration = Duration::from_secs(30);
 const SAMPLE_LIFETIME: Duration = Duration::from_secs(4);
 /// If its load leaves this percentage of its capacity, an apiserver can take the clients of a node.
 const MARGIN_PERCENT: u64 = 7;
-/// With less than this percentage of its capacity spare, it is saturated. It can still have a margin.
+/// If its load leaves less than this percentage, it is saturated. It can still have a margin.
 const SATURATED_PERCENT: u64 = 10;
 /// An apiserver that uses less than its limit divided by this is crowded out by other processes. Its own
 /// work also keeps etcd and the kernel busy, so it need not use most of the limit itself.
@@ -55,10 +55,10 @@ impl Cpu {
         5 * u64::from(self.used) < 2 * u64::from(self.load)
     }
 
-    /// Whether the apiserver's own work leaves it no spare CPU.
+    /// Whether the apiserver's own load leaves it no room. A short lull does not change that.
     pub(super) fn is_saturated(self) -> bool {
         self.used > self.limit / CROWDED_DIVISOR
-            && !self.is_at_least(self.spare, SATURATED_PERCENT)
+            && !self.has_room(SATURATED_PERCENT)
             && !self.has_fallen()
     }
 
@@ -68,11 +68,11 @@ impl Cpu {
     }
 
     pub(super) fn has_margin(self) -> bool {
-        self.is_at_least(self.room(), MARGIN_PERCENT)
+        self.has_room(MARGIN_PERCENT)
     }
 
-    fn is_at_least(self, cpu: u32, percent: u64) -> bool {
-        cpu > 0 && 100 * u64::from(cpu) >= percent * u64::from(self.capacity())
+    fn has_room(self, percent: u64) -> bool {
+        self.room() > 0 && 100 * u64::from(self.room()) >= percent * u64::from(self.capacity())
     }
 
     /// Whether this apiserver could do all the work of `other` too.

@@ -23,8 +23,8 @@
 //! first 20 s, and for as long as its pings show a backlog.
 //!
 //! Such an apiserver also keeps its share of new connections while no other has room ([`standing`]). If
-//! its backlog makes `/readyz` fail, another one need only be on time: a leader that has lost its lease
-//! there would lose it again.
+//! its backlog makes `/readyz` fail, another one need only be on time, and not recovering: a leader that
+//! has lost its lease there would lose it again.
 //!
 //! A cause may follow its clients, as a heavy client does. So an apiserver that this node has left as
 //! slow is no target for five minutes. The exception is one whose use had fallen, if the clients now

@@ -355,3 +355,33 @@ fn new_connections_do_not_all_follow_the_shortest_backlog() {
         assert_eq!(preferred, expected, "{server:?} {status:?} {others:?}");
     }
 }
+
+#[test]
+fn two_full_apiservers_that_recover_do_not_leave_all_new_connections_to_a_late_one() {
+    let mut node = node_with(1, [FULL; 3]);
+    node.set(1, LATE);
+    play(&mut node, [FULL; 3], 10);
+    for status in [ApiserverState::NoAnswer, ApiserverState::Ready] {
+        node.announce(2, status);
+        node.announce(3, status);
+        play(&mut node, [FULL; 3], 2);
+    }
+    let preferred = Vec::from_iter(node.routing().preferred());
+    assert_eq!(preferred, [1, 2, 3].map(apiserver));
+}
+
+#[test]
+fn a_short_lull_of_an_overloaded_apiserver_evicts_nobody_into_full_ones() {
+    for (state, server) in [
+        (ApiserverState::WithoutEtcd, LATE),
+        (ApiserverState::NoAnswer, LATE),
+        (ApiserverState::Ready, Server::Hung),
+    ] {
+        let mut node = node_with(1, [FULL; 3]);
+        node.set(1, server);
+        node.announce(1, state);
+        play(&mut node, [FULL; 3], 12);
+        play(&mut node, [Some([800, 980, 200]), FULL, FULL], 3);
+        assert_eq!(node.first_eviction(), None, "{state:?}");
+    }
+}
