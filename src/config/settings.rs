@@ -13,6 +13,10 @@ use serde_json::{Map, Value, json};
 
 use super::error::{ConfigError, Origin};
 
+pub(super) const LISTEN_PORT: u16 = 7445;
+pub(super) const ADMIN_PORT: u16 = 7446;
+pub(super) const GOSSIP_PORT: u16 = 7447;
+
 const ENDPOINT: &str = "HOST:PORT[,server-name=NAME]";
 
 /// Unparsed settings from flags, a file, the defaults, or a merge of these. The fields' doc
@@ -124,10 +128,13 @@ impl Settings {
     /// The defaults that depend on neither the machine nor other settings.
     pub(crate) fn fixed_defaults() -> Settings {
         Settings {
-            listen: Some(vec!["127.0.0.1:7445".into(), "[::1]:7445".into()]),
-            admin: Some("127.0.0.1:7446".into()),
+            listen: Some(vec![
+                format!("127.0.0.1:{LISTEN_PORT}"),
+                format!("[::1]:{LISTEN_PORT}"),
+            ]),
+            admin: Some(format!("127.0.0.1:{ADMIN_PORT}")),
             state_dir: Some("/var/lib/prismesh".into()),
-            gossip_listen: Some("[::]:7447".into()),
+            gossip_listen: Some(format!("[::]:{GOSSIP_PORT}")),
             evict: Some("true".into()),
             rebalance_after: Some("1h".into()),
             hosts_fallback: Some("true".into()),

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use super::error::{ConfigError, InvalidValue, Origin};
 use super::keyring::Keyring;
 use super::redirect::{HEARTBEAT_PORT, STABLE_PORT};
-use super::settings::Settings;
+use super::settings::{ADMIN_PORT, GOSSIP_PORT, LISTEN_PORT, Settings};
 use super::types::{
     Config, ConfiguredEndpoint, GossipConfig, Host, HostPort, Listen, LogFormat, is_placeholder,
 };
@@ -191,7 +191,7 @@ fn node(given: &Settings) -> Result<String, ConfigError> {
 fn listen(given: &Settings) -> Result<Vec<Listen>, ConfigError> {
     let is_explicit = given.is_explicit("listen");
     let mut listen: Vec<Listen> = Vec::new();
-    let addrs = given.list("listen", |text| parse::listen(text, 7445))?;
+    let addrs = given.list("listen", |text| parse::listen(text, LISTEN_PORT))?;
     for (index, addr) in addrs.into_iter().enumerate() {
         if addr.port() != 0 && listen.iter().any(|earlier| earlier.addr == addr) {
             let origin = given.origin("listen").of_item(index);
@@ -210,7 +210,7 @@ fn listen(given: &Settings) -> Result<Vec<Listen>, ConfigError> {
 }
 
 pub(super) fn admin_addr(given: &Settings) -> Result<SocketAddr, ConfigError> {
-    given.required("admin", |text| parse::listen(text, 7446))
+    given.required("admin", |text| parse::listen(text, ADMIN_PORT))
 }
 
 fn admin(given: &Settings, listen: &[Listen]) -> Result<Listen, ConfigError> {
@@ -233,7 +233,7 @@ fn gossip(given: &Settings) -> Result<Option<GossipConfig>, ConfigError> {
     let seeds = given.list("seeds", str::parse)?;
     let listen = given.required("gossip-listen", |text| match text {
         _ if parse::is_off(text) => Ok(None),
-        _ => parse::listen(text, 7447).map(Some),
+        _ => parse::listen(text, GOSSIP_PORT).map(Some),
     })?;
     let Some(addr) = listen else { return Ok(None) };
     if given.keyring.is_none() && given.keyring_data.is_none() {

@@ -2,6 +2,7 @@
 
 use crate::config::{Config, ConfiguredEndpoint, Host};
 use crate::engine::event::Configured;
+use crate::engine::score::is_load_balancer;
 use crate::engine::{Endpoint, Event, Source};
 use crate::names::Resolved;
 use crate::protection::ownership::Redirected;
@@ -40,12 +41,14 @@ pub(super) fn configured(config: &Config, resolved: &Resolved) -> Vec<Configured
 /// The endpoints that are configured only as load balancers.
 pub(super) fn load_balancers(config: &Config, resolved: &Resolved) -> Vec<Endpoint> {
     let all = configured(config, resolved);
-    let is_load_balancer = |endpoint: &Endpoint| {
-        let mut same = all.iter().filter(|known| known.endpoint == *endpoint);
-        same.all(|known| known.source == Source::LoadBalancer)
+    let sources = |endpoint: Endpoint| -> Vec<Source> {
+        let same = all.iter().filter(|known| known.endpoint == endpoint);
+        same.map(|known| known.source).collect()
     };
-    let endpoints = all.iter().map(|known| known.endpoint);
-    endpoints.filter(is_load_balancer).collect()
+    all.iter()
+        .map(|known| known.endpoint)
+        .filter(|endpoint| is_load_balancer(&sources(*endpoint)))
+        .collect()
 }
 
 fn add(
