@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Result, anyhow};
 use clap::Args;
 use tokio::time::{Instant, sleep};
 
@@ -21,6 +21,8 @@ use crate::world::real::{Files, runtime};
 /// In a cluster of 5,000 nodes, a node takes up to 8 s to confirm, and longer if a datagram is lost.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(15);
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const REMEDY: &str = "Run this as root on a control-plane node whose agent has this version, \
+    and give the same --state-dir as to that agent";
 
 #[derive(Debug, Args)]
 pub(crate) struct Pause {
@@ -66,12 +68,17 @@ impl AgentOptions {
                 Some(directory) => directory,
                 None => {
                     let sources = Sources::from_process(self.config, Settings::default());
-                    sources.merge(&Files).await?.state_dir.unwrap_or_default().into()
+                    sources
+                        .merge(&Files)
+                        .await?
+                        .state_dir
+                        .unwrap_or_default()
+                        .into()
                 }
             };
             let answer: Result<u32, String> = request(&directory, &Request::Pause { seconds })
                 .await
-                .context("run this as root on a control-plane node with gossip and this version; give --state-dir if the agent has that flag")?;
+                .map_err(|error| anyhow!("{error:#}. {REMEDY}"))?;
             let generation = answer.map_err(|refusal| anyhow!(refusal))?;
             wait_for_nodes(&directory, generation, seconds).await
         })

@@ -47,6 +47,9 @@ async fn a_pause_spares_the_clients_of_a_hung_apiserver_and_the_events_tell_all(
     ensure!(!succeeded && text.contains("at most 24h"), "{text}");
     let (succeeded, text) = order(&cluster, 2, &["pause", "--for", "2h"])?;
     ensure!(!succeeded && text.contains("control-plane node"), "{text}");
+    let (succeeded, text) = run_prismesh(&["resume", "--state-dir", "/nonexistent"])?;
+    let cause = "prismesh: the agent does not answer at /nonexistent/";
+    ensure!(!succeeded && text.starts_with(cause), "{text}");
     let (succeeded, text) = order(&cluster, 0, &["pause", "--for", "3h"])?;
     ensure!(
         succeeded && text.contains("paused for 3 h on 4 of 4 nodes"),
