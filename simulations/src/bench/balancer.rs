@@ -12,8 +12,9 @@ use lab::kubernetes::build_go;
 
 use super::{Options, Suite, matches_any};
 
-const PEERS: [(&str, Kind); 8] = [
+const PEERS: [(&str, Kind); 9] = [
     ("prismesh on its own port", Kind::PrismeshOnItsPort),
+    ("prismesh's checks alone", Kind::PrismeshBypassed),
     ("KubePrism", Kind::KubePrism),
     ("nginx", Kind::Nginx),
     ("HAProxy", Kind::Haproxy),
@@ -37,6 +38,9 @@ pub(super) enum Kind {
     Prismesh,
     /// Without the redirect, which the other balancers lack too.
     PrismeshOnItsPort,
+    /// The agents run, but the clients connect to the load balancer. This separates the cost of the
+    /// checks from the effect of the decisions.
+    PrismeshBypassed,
     KubePrism,
     Nginx,
     /// HAProxy with a health check every 15 s. It keeps the connections to a failed apiserver open.
@@ -53,6 +57,15 @@ pub(super) enum Kind {
     Nothing,
 }
 
+impl Kind {
+    pub(super) fn is_prismesh(self) -> bool {
+        matches!(
+            self,
+            Kind::Prismesh | Kind::PrismeshOnItsPort | Kind::PrismeshBypassed
+        )
+    }
+}
+
 /// Finds the balancers to compare: the builds of prismesh, and then the selected peers.
 pub(super) async fn find_all(prismesh: &Path, options: &Options) -> Result<Vec<Balancer>> {
     let mut found = vec![Balancer::new("prismesh", Kind::Prismesh, prismesh)?];
@@ -65,7 +78,7 @@ pub(super) async fn find_all(prismesh: &Path, options: &Options) -> Result<Vec<B
             continue;
         }
         let program = match kind {
-            Kind::PrismeshOnItsPort | Kind::Nothing => prismesh.to_owned(),
+            Kind::PrismeshOnItsPort | Kind::PrismeshBypassed | Kind::Nothing => prismesh.to_owned(),
             Kind::KubePrism => {
                 let source = concat!(env!("CARGO_MANIFEST_DIR"), "/kubeprism");
                 build_go(source, &["-ldflags=-s -w"]).await?
@@ -101,7 +114,7 @@ impl Balancer {
     fn new(name: &str, kind: Kind, program: &Path) -> Result<Balancer> {
         let program = std::path::absolute(program)?;
         let text = match kind {
-            Kind::Prismesh | Kind::PrismeshOnItsPort => output(&program, "--version")?,
+            kind if kind.is_prismesh() => output(&program, "--version")?,
             Kind::Nothing => String::new(),
             Kind::KubePrism => {
                 let module = include_str!("../../kubeprism/go.mod").split_once("go-loadbalancer v");
@@ -120,12 +133,9 @@ impl Balancer {
         })
     }
 
-    pub(super) fn is_prismesh(&self) -> bool {
-        matches!(self.kind, Kind::Prismesh | Kind::PrismeshOnItsPort)
-    }
-
     pub(super) fn takes_part_in(&self, suite: Suite) -> bool {
         match self.kind {
+            Kind::PrismeshBypassed => suite == Suite::Overload,
             // In these two suites, each balancer adds to the machine's load or to the duration.
             kind if suite == Suite::Overload => {
                 matches!(kind, Kind::Prismesh | Kind::PatientHaproxy | Kind::Nothing)
@@ -154,7 +164,7 @@ impl Balancer {
     ) -> Result<Vec<String>> {
         let apiservers = &cluster.apiserver_addrs();
         let (flags, config) = match self.kind {
-            Kind::Prismesh | Kind::PrismeshOnItsPort | Kind::Nothing => return Ok(Vec::new()),
+            kind if kind.is_prismesh() || kind == Kind::Nothing => return Ok(Vec::new()),
             Kind::KubePrism => {
                 let mut addrs = vec![listen];
                 if cluster.has_load_balancer() {

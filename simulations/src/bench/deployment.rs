@@ -87,7 +87,7 @@ impl<'b> Deployment<'b> {
         let apiservers = cluster.apiserver_addrs();
         let dialled = match balancer.kind {
             Kind::Nothing if !cluster.has_load_balancer() => apiservers[0],
-            Kind::Nothing | Kind::Prismesh => load_balancer,
+            Kind::Nothing | Kind::Prismesh | Kind::PrismeshBypassed => load_balancer,
             Kind::CentralHaproxy => SocketAddr::new(load_balancer.ip(), CENTRAL_PORT),
             _ => (Ipv4Addr::LOCALHOST, PROXY_PORT).into(),
         };
@@ -99,7 +99,7 @@ impl<'b> Deployment<'b> {
             lab,
         };
         match balancer.kind {
-            Kind::Prismesh | Kind::PrismeshOnItsPort => deployment.lab.create_keyring()?,
+            kind if kind.is_prismesh() => deployment.lab.create_keyring()?,
             Kind::CentralHaproxy => deployment.central = Some(deployment.spawn_peer("central")?),
             _ => {}
         }
@@ -109,7 +109,7 @@ impl<'b> Deployment<'b> {
             let (name, lab) = (format!("node-{index}"), &deployment.lab);
             let ip = lab.subnet.ip(first_host + index);
             let has_pod = with_pod.contains(&index.into());
-            let host = if balancer.is_prismesh() {
+            let host = if balancer.kind.is_prismesh() {
                 let mut agent = agent(lab, cluster, &name, first_host, index);
                 if has_pod {
                     agent = agent.flag("--steer-pods", CLUSTER_IP.to_string());
@@ -142,7 +142,7 @@ impl<'b> Deployment<'b> {
                 continue;
             };
             let serves = async || {
-                if self.balancer.is_prismesh() {
+                if self.balancer.kind.is_prismesh() {
                     let status = Status::fetch(SocketAddr::new(node.ip, ADMIN_PORT)).await?;
                     let needs_redirect = self.balancer.kind == Kind::Prismesh;
                     ensure!(status.is_redirecting() == needs_redirect, "{status:?}");
