@@ -27,8 +27,8 @@
 //! has lost its lease there would lose it again.
 //!
 //! A cause may follow its clients, as a heavy client does. So an apiserver that this node has left as
-//! slow is no target for five minutes. The exception is one whose use had fallen, if the clients now
-//! saturate another: the cause has not followed them, and they lack the CPU that they have left behind.
+//! slow is no target for five minutes, unless the figures show another cause: its use had fallen, and the
+//! clients now saturate another apiserver; or its use had not fallen, and that of the other has.
 //!
 //! docs/design/decisions/0026-gossip-cpu.md has the alternatives.
 
@@ -173,7 +173,11 @@ fn is_silent(slow: &Assessment, targets: &[&Assessment]) -> bool {
 
 fn would_return(slow: &Assessment, target: &Assessment) -> bool {
     target.strain.departure.is_some_and(|departure| {
-        departure.ago < NO_RETURN_TIME && !(departure.had_fallen && slow.strain.is_saturated())
+        let has_other_cause = match departure.had_fallen {
+            true => slow.strain.is_saturated(),
+            false => slow.strain.cpu.is_some_and(Cpu::has_fallen),
+        };
+        departure.ago < NO_RETURN_TIME && !has_other_cause
     })
 }
 

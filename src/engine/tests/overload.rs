@@ -191,6 +191,24 @@ fn a_cause_that_follows_its_clients_does_not_return_for_five_minutes() {
 }
 
 #[test]
+fn clients_return_within_five_minutes_if_the_second_fault_is_of_the_other_kind() {
+    for (first, second, returns) in [
+        (FULL, FALLEN, true),
+        (FALLEN, FULL, true),
+        (FULL, FULL, false),
+        (FALLEN, FALLEN, false),
+    ] {
+        let mut node = node_with(1, [IDLE; 3]);
+        node.servers = [(apiserver(1), LATE), (apiserver(3), Server::Silent)].into();
+        play(&mut node, [first, IDLE, None], 15);
+        assert!(has_left(&node, 1), "{first:?}");
+        node.servers = [(apiserver(2), LATE), (apiserver(3), Server::Silent)].into();
+        play(&mut node, [IDLE, second, None], 30);
+        assert_eq!(has_left(&node, 2), returns, "{first:?} {second:?}");
+    }
+}
+
+#[test]
 fn the_symptoms_of_an_overload_need_room_for_20_seconds() {
     for symptom in [Server::WithoutEtcd, Server::Lossy] {
         for (figures, waits) in [
