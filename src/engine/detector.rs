@@ -40,6 +40,8 @@
 //! - Dials that already failed while pings were answered do not count, because a firewall may block
 //!   only new flows. A later failure behind that firewall can go unnoticed, and an agent that starts
 //!   meanwhile evicts in vain.
+//! - A ping connection whose TLS handshake is under way when the port closes gets no GOAWAY
+//!   (`startGracefulShutdown` in golang.org/x/net/http2), so that port looks like such a firewall.
 //! - An eviction can outlast its fault by a second or two, and reset a connection that works again.
 //! - The pings through a load balancer end at only one of its apiservers. So a load balancer can
 //!   only be dead or cut off, and is never a reference.
