@@ -96,9 +96,8 @@ pub(crate) async fn fetch(admin: SocketAddr, path: &str) -> Result<String, Failu
         // Only a failed connect gives an `io::Error`. Other errors do not mean that the agent is
         // down: it resets requests when its admin port is flooded.
         Ok(Err(error)) if !error.is::<std::io::Error>() => {
-            return Err(error
-                .context(format!("the request to {admin} failed"))
-                .into());
+            let doubt = "is this the agent's admin port (--admin)?";
+            return Err(anyhow!("the request to {admin} failed: {error:#}; {doubt}").into());
         }
         Ok(Err(error)) => format!("cannot connect to the agent at {admin}: {error}"),
         Err(_) => format!(
@@ -182,5 +181,22 @@ pub(crate) mod testing {
             pause_generation: 0,
             verdict: crate::protection::verdict::Verdict::default(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_port_that_speaks_no_http_is_doubted() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = listener.local_addr().unwrap();
+        let close = async { drop(listener.accept().await) };
+        let (answer, ()) = tokio::join!(fetch(port, "/status"), close);
+        let message = answer.unwrap_err().to_string();
+        assert!(message.contains("--admin"), "{message}");
     }
 }
