@@ -92,6 +92,8 @@ pub(super) struct Decision {
     pub(super) turns: Option<f64>,
     /// The cause of the eviction is a lack of CPU, and so may follow the clients.
     pub(super) leaves_as_slow: bool,
+    /// The apiserver's use of CPU [has fallen](overload::has_fallen).
+    pub(super) has_fallen: bool,
     /// The apiservers that must not get the evicted clients.
     pub(super) avoided: Vec<Endpoint>,
     /// Why the clients of a slow apiserver are not evicted.
@@ -141,6 +143,7 @@ pub(super) fn decide(endpoint: &Assessment, all: &[Assessment], has_loss: bool) 
             _ => None,
         },
         leaves_as_slow,
+        has_fallen: overload::has_fallen(endpoint, &references),
         stay: exit.as_ref().err().copied().filter(|_| stays),
         avoided: match exit {
             Ok(exit) if leaves_as_slow => exit.avoided,

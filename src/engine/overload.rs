@@ -28,7 +28,8 @@
 //!
 //! A cause may follow its clients, as a heavy client does. So an apiserver that this node has left as
 //! slow is no target for five minutes, unless the figures show another cause: its use had fallen, and the
-//! clients now saturate another apiserver; or its use had not fallen, and that of the other has.
+//! clients now saturate another apiserver; or its use had not fallen, and that of the other has. A silent
+//! node counts as a fallen use.
 //!
 //! docs/design/decisions/0026-gossip-cpu.md has the alternatives.
 
@@ -108,8 +109,9 @@ pub(super) fn find_exit(
     references: &[&Assessment],
     all: &[Assessment],
 ) -> Result<Exit, StayReason> {
+    let has_fallen = has_fallen(slow, references);
     let mut targets = references.to_vec();
-    targets.retain(|target| !would_return(slow, target));
+    targets.retain(|target| !would_return(slow, has_fallen, target));
     let figures = || targets.iter().filter_map(|target| target.strain.cpu);
     let exit = |pace, has_room: &dyn Fn(Cpu) -> bool| {
         let is_avoided = |other: &&Assessment| {
@@ -133,10 +135,7 @@ pub(super) fn find_exit(
         Err(StayReason::WouldReturn)
     } else if figures().any(fits) {
         exit(Pace::Together, &fits)
-    } else if slow.strain.is_starved
-        || cpu.is_some_and(Cpu::has_fallen)
-        || is_silent(slow, &targets)
-    {
+    } else if slow.strain.is_starved || has_fallen {
         exit(Pace::Together, &|target| {
             target.has_margin() || !has_any_margin
         })
@@ -164,18 +163,22 @@ pub(super) fn is_verdict_due(slow: &Assessment) -> bool {
     pings.is_late_now() && (pings.is_slow() || is_early)
 }
 
-fn is_silent(slow: &Assessment, targets: &[&Assessment]) -> bool {
-    let is_heard = |target: &&Assessment| {
-        target.strain.cpu.is_some() && target.strain.cpu_age + SILENCE_TIME <= slow.strain.cpu_age
+/// Whether the apiserver's use of CPU has fallen. If its node has fallen silent, the figures cannot show
+/// that, so it is assumed.
+pub(super) fn has_fallen(slow: &Assessment, references: &[&Assessment]) -> bool {
+    let is_heard = |other: &&Assessment| {
+        other.strain.cpu.is_some() && other.strain.cpu_age + SILENCE_TIME <= slow.strain.cpu_age
     };
-    slow.strain.cpu.is_some_and(|cpu| !cpu.is_saturated()) && targets.iter().any(is_heard)
+    let is_silent = references.iter().any(is_heard);
+    let cpu = slow.strain.cpu;
+    cpu.is_some_and(|cpu| cpu.has_fallen() || is_silent && !cpu.is_saturated())
 }
 
-fn would_return(slow: &Assessment, target: &Assessment) -> bool {
+fn would_return(slow: &Assessment, has_fallen: bool, target: &Assessment) -> bool {
     target.strain.departure.is_some_and(|departure| {
         let has_other_cause = match departure.had_fallen {
             true => slow.strain.is_saturated(),
-            false => slow.strain.cpu.is_some_and(Cpu::has_fallen),
+            false => has_fallen,
         };
         departure.ago < NO_RETURN_TIME && !has_other_cause
     })

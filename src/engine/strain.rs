@@ -128,7 +128,7 @@ impl StrainRecord {
         self.may_have_clients = may_have_clients;
     }
 
-    pub(super) fn note_left_as_slow(&mut self, now: Moment) {
+    pub(super) fn note_left_as_slow(&mut self, now: Moment, has_fallen: bool) {
         if !self.may_have_clients {
             return;
         }
@@ -137,7 +137,7 @@ impl StrainRecord {
             .left
             .is_none_or(|at| now >= at + CALM_INTERVALS * PING_INTERVAL)
         {
-            self.had_fallen = self.cpu.is_some_and(Cpu::has_fallen);
+            self.had_fallen = has_fallen;
         }
         self.left = Some(now);
     }

@@ -197,6 +197,11 @@ fn clients_return_within_five_minutes_if_the_second_fault_is_of_the_other_kind()
         (FALLEN, FULL, true),
         (FULL, FULL, false),
         (FALLEN, FALLEN, false),
+        // A node that falls silent counts as a fallen use.
+        (FULL, None, true),
+        (None, FULL, true),
+        (None, None, false),
+        (None, FALLEN, false),
     ] {
         let mut node = node_with(1, [IDLE; 3]);
         node.servers = [(apiserver(1), LATE), (apiserver(3), Server::Silent)].into();
