@@ -60,6 +60,7 @@ use super::eviction::{Eviction, ResetReason};
 use super::overload::{self, Pace};
 use super::ping_history::FAULT_INTERVALS;
 use super::policy::PING_INTERVAL;
+use super::strain::Fall;
 
 /// With packet loss, a reference must have been almost faultless for this many seconds. On a lossy link
 /// of this node, some apiserver is on time for a few seconds by chance.
@@ -92,8 +93,7 @@ pub(super) struct Decision {
     pub(super) turns: Option<f64>,
     /// The cause of the eviction is a lack of CPU, and so may follow the clients.
     pub(super) leaves_as_slow: bool,
-    /// The apiserver's use of CPU [has fallen](overload::has_fallen).
-    pub(super) has_fallen: bool,
+    pub(super) fall: Option<Fall>,
     /// The apiservers that must not get the evicted clients.
     pub(super) avoided: Vec<Endpoint>,
     /// Why the clients of a slow apiserver are not evicted.
@@ -120,7 +120,8 @@ pub(super) fn decide(endpoint: &Assessment, all: &[Assessment], has_loss: bool) 
         false => FAULT_INTERVALS,
     };
     let references = Vec::from_iter(references(endpoint, all, has_loss, intervals));
-    let exit = overload::find_exit(endpoint, &references, all);
+    let fall = overload::fall(endpoint, &references);
+    let exit = overload::find_exit(endpoint, fall, &references, all);
     let pace = exit.as_ref().ok().map(|exit| exit.pace);
     let has_room = pace.is_some_and(|pace| pace == Pace::Together || strain.is_turn);
     let eviction = eviction(endpoint, all, has_loss, has_room);
@@ -143,7 +144,7 @@ pub(super) fn decide(endpoint: &Assessment, all: &[Assessment], has_loss: bool) 
             _ => None,
         },
         leaves_as_slow,
-        has_fallen: overload::has_fallen(endpoint, &references),
+        fall,
         stay: exit.as_ref().err().copied().filter(|_| stays),
         avoided: match exit {
             Ok(exit) if leaves_as_slow => exit.avoided,

@@ -384,7 +384,7 @@ impl Monitor {
             self.strain.advance_turns(share, self.jitter.next());
         }
         if decision.leaves_as_slow {
-            self.strain.note_left_as_slow(now, decision.has_fallen);
+            self.strain.note_left_as_slow(now, decision.fall);
         }
         if eviction.is_some_and(|eviction| eviction.reason == ResetReason::WithoutEtcd) {
             self.evicted_without_etcd = Some(now);

@@ -28,8 +28,8 @@
 //!
 //! A cause may follow its clients, as a heavy client does. So an apiserver that this node has left as
 //! slow is no target for five minutes, unless the figures show another cause: its use had fallen, and the
-//! clients now saturate another apiserver; or its use had not fallen, and that of the other has. A silent
-//! node counts as a fallen use.
+//! clients now saturate another apiserver; or its use had not fallen, and that of the other has. A fall
+//! that is only [assumed](Fall::Assumed) counts too, but does not hide a measured one that follows.
 //!
 //! docs/design/decisions/0026-gossip-cpu.md has the alternatives.
 
@@ -42,6 +42,7 @@ use super::event::StayReason;
 use super::ping_history::FAULT_INTERVALS;
 use super::pinger::OVERLOAD_INTERVALS;
 use super::policy::PING_INTERVAL;
+use super::strain::Fall;
 
 /// In turns, the nodes would fill the targets' spare CPU in this many seconds. The figures show the effect
 /// of a turn in about half that time.
@@ -106,12 +107,12 @@ pub(super) enum Pace {
 /// Finds room for the clients of `slow` among `references`: those of `all` that are ready and on time.
 pub(super) fn find_exit(
     slow: &Assessment,
+    fall: Option<Fall>,
     references: &[&Assessment],
     all: &[Assessment],
 ) -> Result<Exit, StayReason> {
-    let has_fallen = has_fallen(slow, references);
     let mut targets = references.to_vec();
-    targets.retain(|target| !would_return(slow, has_fallen, target));
+    targets.retain(|target| !would_return(slow, fall, target));
     let figures = || targets.iter().filter_map(|target| target.strain.cpu);
     let exit = |pace, has_room: &dyn Fn(Cpu) -> bool| {
         let is_avoided = |other: &&Assessment| {
@@ -135,7 +136,7 @@ pub(super) fn find_exit(
         Err(StayReason::WouldReturn)
     } else if figures().any(fits) {
         exit(Pace::Together, &fits)
-    } else if slow.strain.is_starved || has_fallen {
+    } else if slow.strain.is_starved || fall.is_some() {
         exit(Pace::Together, &|target| {
             target.has_margin() || !has_any_margin
         })
@@ -163,22 +164,24 @@ pub(super) fn is_verdict_due(slow: &Assessment) -> bool {
     pings.is_late_now() && (pings.is_slow() || is_early)
 }
 
-/// Whether the apiserver's use of CPU has fallen. If its node has fallen silent, the figures cannot show
-/// that, so it is assumed.
-pub(super) fn has_fallen(slow: &Assessment, references: &[&Assessment]) -> bool {
+/// Whether the apiserver's use of CPU has fallen, and how that is known.
+pub(super) fn fall(slow: &Assessment, references: &[&Assessment]) -> Option<Fall> {
     let is_heard = |other: &&Assessment| {
         other.strain.cpu.is_some() && other.strain.cpu_age + SILENCE_TIME <= slow.strain.cpu_age
     };
     let is_silent = references.iter().any(is_heard);
-    let cpu = slow.strain.cpu;
-    cpu.is_some_and(|cpu| cpu.has_fallen() || is_silent && !cpu.is_saturated())
+    match slow.strain.cpu? {
+        cpu if cpu.has_fallen() => Some(Fall::Measured),
+        cpu if is_silent && !cpu.is_saturated() => Some(Fall::Assumed),
+        _ => None,
+    }
 }
 
-fn would_return(slow: &Assessment, has_fallen: bool, target: &Assessment) -> bool {
+fn would_return(slow: &Assessment, fall: Option<Fall>, target: &Assessment) -> bool {
     target.strain.departure.is_some_and(|departure| {
-        let has_other_cause = match departure.had_fallen {
-            true => slow.strain.is_saturated(),
-            false => has_fallen,
+        let has_other_cause = match (departure.fall, fall) {
+            (None, Some(_)) | (Some(Fall::Assumed), Some(Fall::Measured)) => true,
+            (earlier, _) => earlier.is_some() && slow.strain.is_saturated(),
         };
         departure.ago < NO_RETURN_TIME && !has_other_cause
     })

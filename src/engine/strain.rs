@@ -41,8 +41,16 @@ pub(super) struct Strain {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Departure {
     pub(super) ago: Duration,
-    /// The apiserver's use of CPU had fallen before the clients left.
-    pub(super) had_fallen: bool,
+    /// The fall before the clients left.
+    pub(super) fall: Option<Fall>,
+}
+
+/// A fall in an apiserver's use of CPU.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Fall {
+    Measured,
+    /// Its node has fallen silent, so the figures cannot show the fall.
+    Assumed,
 }
 
 impl Strain {
@@ -64,7 +72,7 @@ pub(super) struct StrainRecord {
     /// The share of the nodes that leave before this one; [`None`] while no node leaves in turn.
     ahead: Option<f64>,
     left: Option<Moment>,
-    had_fallen: bool,
+    fall: Option<Fall>,
     avoided_until: Moment,
     /// The log has said why the clients stay in this fault.
     is_explained: bool,
@@ -82,7 +90,7 @@ impl StrainRecord {
             is_turn: self.ahead.is_some_and(|share| share <= 0.0),
             departure: self.left.map(|at| Departure {
                 ago: now.since(at),
-                had_fallen: self.had_fallen,
+                fall: self.fall,
             }),
             is_avoided: now < self.avoided_until,
         }
@@ -128,7 +136,7 @@ impl StrainRecord {
         self.may_have_clients = may_have_clients;
     }
 
-    pub(super) fn note_left_as_slow(&mut self, now: Moment, has_fallen: bool) {
+    pub(super) fn note_left_as_slow(&mut self, now: Moment, fall: Option<Fall>) {
         if !self.may_have_clients {
             return;
         }
@@ -137,7 +145,7 @@ impl StrainRecord {
             .left
             .is_none_or(|at| now >= at + CALM_INTERVALS * PING_INTERVAL)
         {
-            self.had_fallen = has_fallen;
+            self.fall = fall;
         }
         self.left = Some(now);
     }

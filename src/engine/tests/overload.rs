@@ -201,7 +201,9 @@ fn clients_return_within_five_minutes_if_the_second_fault_is_of_the_other_kind()
         (FULL, None, true),
         (None, FULL, true),
         (None, None, false),
-        (None, FALLEN, false),
+        (FALLEN, None, false),
+        // But it may only have been slow.
+        (None, FALLEN, true),
     ] {
         let mut node = node_with(1, [IDLE; 3]);
         node.servers = [(apiserver(1), LATE), (apiserver(3), Server::Silent)].into();
