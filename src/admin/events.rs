@@ -9,6 +9,7 @@ use tokio::time::Instant;
 
 use super::nodes::Nodes;
 use crate::gossip::Entry;
+pub(crate) use crate::gossip::RETENTION;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct ClusterEvent {

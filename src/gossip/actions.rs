@@ -13,9 +13,9 @@ use crate::support::metrics::label_values;
 /// The most actions that a node keeps, and that a report carries.
 pub(super) const MAX_ACTIONS: usize = 12;
 /// How long actions and the entries of the [journal](super::journal) are kept.
-pub(super) const RETENTION: Duration = Duration::from_hours(24);
-/// What lasts longer becomes a new action, so that it stays among the recent events.
-const LONGEST_ACTION: Duration = Duration::from_mins(5);
+pub(crate) const RETENTION: Duration = Duration::from_hours(24);
+/// What lasts longer becomes a new action and a new entry, so that it stays among the recent events.
+pub(super) const LONGEST_ACTION: Duration = Duration::from_mins(5);
 
 label_values! {
     /// The order is part of the format of gossip, so add only at the end.
@@ -62,7 +62,7 @@ impl From<ActionKind> for Subject {
 impl Subject {
     pub(super) fn longest_gap(self) -> Duration {
         match self.kind {
-            ActionKind::Rebalanced => Duration::from_mins(15),
+            ActionKind::Rebalanced => LONGEST_ACTION,
             _ => Duration::from_secs(30),
         }
     }
@@ -84,6 +84,8 @@ struct Kept {
     action: Action,
     began: Instant,
     changed: Instant,
+    /// Its endpoint has recovered since.
+    is_over: bool,
     revision: u64,
 }
 
@@ -99,6 +101,7 @@ impl Actions {
     pub(super) fn add(&mut self, now: Instant, subject: Subject, connections: u32) {
         let goes_on = |kept: &Kept| {
             kept.action.subject == subject
+                && !kept.is_over
                 && now < kept.changed + subject.longest_gap()
                 && now < kept.began + LONGEST_ACTION
         };
@@ -117,11 +120,19 @@ impl Actions {
                 },
                 began: now,
                 changed: now,
+                is_over: false,
                 revision: 0,
             });
         }
         if let Some(action) = self.change_newest(now, goes_on) {
             action.connections = action.connections.saturating_add(connections);
+        }
+    }
+
+    /// Whatever happens to this endpoint from now on is another action.
+    pub(super) fn end(&mut self, endpoint: Option<Endpoint>) {
+        for kept in &mut self.kept {
+            kept.is_over |= kept.action.subject.endpoint == endpoint;
         }
     }
 

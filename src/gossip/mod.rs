@@ -56,7 +56,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-pub(crate) use self::actions::{ActionKind, Subject};
+pub(crate) use self::actions::{ActionKind, RETENTION, Subject};
 pub(crate) use self::crypto::Keyring;
 pub(crate) use self::journal::{Entry, Sight};
 pub(crate) use self::message::Record;
@@ -143,8 +143,9 @@ impl Gossip {
     }
 
     /// Tells the control-plane nodes what this node has done to so many connections.
-    pub(crate) fn record(&self, subject: Subject, connections: u32) {
+    pub(crate) fn record(&self, mut subject: Subject, connections: u32) {
         self.change(|protocol, now| {
+            subject.endpoint = protocol.first_address(subject.endpoint);
             protocol.act(now, |actions| actions.add(now, subject, connections));
         });
     }

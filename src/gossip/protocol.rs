@@ -245,27 +245,32 @@ impl GossipProtocol {
         let pause = *self.pause.borrow();
         let (order, left) = (pause.order(now), pause.left(now));
         let is_new = order.rank() != self.own.pause.rank();
+        let [age, length] = [order.age_s, order.lasts_s].map(|s| Duration::from_secs(s.into()));
+        let given = now.checked_sub(age).unwrap_or(now);
         let sight = match left {
-            Some(left) if is_new || !self.is_paused => Some(Sight::Paused(left)),
+            Some(_) if is_new || !self.is_paused => Some((given, Sight::Paused(length))),
             None if self.is_paused && order.generation > 0 && order.lasts_s == 0 => {
-                Some(Sight::Resumed)
+                Some((given, Sight::Resumed))
             }
-            None if self.is_paused => Some(Sight::PauseExpired),
+            None if self.is_paused => Some((now, Sight::PauseExpired)),
             _ => None,
         };
         self.is_paused = left.is_some();
-        if let Some(sight) = sight {
-            self.see(now, None, sight);
+        if let Some((at, sight)) = sight {
+            self.see(at, None, sight);
         }
         if is_new {
             self.change_record(now, |own| own.pause = order);
         }
     }
 
-    pub(super) fn see(&mut self, now: Instant, endpoint: Option<Endpoint>, sight: Sight) {
+    pub(super) fn see(&mut self, at: Instant, endpoint: Option<Endpoint>, sight: Sight) {
+        if sight == Sight::Ready {
+            self.actions.end(self.first_address(endpoint));
+        }
         if self.own.is_control_plane() {
             self.journal
-                .see(now, &self.own, self.name_of(endpoint), sight);
+                .see(at, &self.own, self.name_of(endpoint), sight);
         }
     }
 
@@ -282,17 +287,28 @@ impl GossipProtocol {
         }
     }
 
-    /// The name of the control-plane node that announces this endpoint, or else its address.
-    fn name_of(&self, endpoint: Option<Endpoint>) -> String {
-        let Some(endpoint) = endpoint else {
-            return String::new();
-        };
+    /// The record of the control-plane node that announces this endpoint.
+    fn owner_of(&self, endpoint: Endpoint) -> Option<&Record> {
         let members = self
             .contacts
             .members()
             .map(|member| &member.sighting.record);
         let mut all = [&self.own].into_iter().chain(members);
         all.find(|record| record.endpoints.contains(&endpoint))
+    }
+
+    /// In actions, one address stands for all those of an apiserver.
+    pub(super) fn first_address(&self, endpoint: Option<Endpoint>) -> Option<Endpoint> {
+        let owner = self.owner_of(endpoint?);
+        owner.map_or(endpoint, |record| record.endpoints.first().copied())
+    }
+
+    /// The name of the node that announces this endpoint, or else its address.
+    fn name_of(&self, endpoint: Option<Endpoint>) -> String {
+        let Some(endpoint) = endpoint else {
+            return String::new();
+        };
+        self.owner_of(endpoint)
             .map_or_else(|| endpoint.to_string(), |record| record.name.clone())
     }
 

@@ -4,7 +4,7 @@ use clap::Args;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 
-use crate::admin::events::ClusterEvent;
+use crate::admin::events::{ClusterEvent, RETENTION};
 use crate::report::admin::StatusOptions;
 use crate::report::output::{Failure, Text, print_json};
 use crate::report::table::{duration, seconds};
@@ -25,12 +25,12 @@ pub(crate) struct Events {
 impl Events {
     pub(crate) fn execute(self) -> Result<(), Failure> {
         let mut events: Vec<ClusterEvent> = self.options.get("/events.json")?;
-        let since = f64::from(self.since);
-        events.retain(|event| event.ago_s <= since);
+        events.retain(|event| event.ago_s <= self.since.into());
         if self.options.json {
             return print_json(&events);
         }
         let mut text = text(&events, &TimeZone::try_system().unwrap_or(TimeZone::UTC));
+        let since = f64::from(self.since).min(RETENTION.as_secs_f64());
         if events.is_empty() {
             text.paragraph(&format!("No event in the last {}.", duration(since)));
         }
@@ -39,6 +39,12 @@ impl Events {
             text.paragraph(&format!(
                 "This agent started {} ago, and may lack earlier events.",
                 duration(age)
+            ));
+        }
+        if since < self.since.into() {
+            text.paragraph(&format!(
+                "Events are kept for {}. The log has older ones.",
+                duration(since)
             ));
         }
         text.print()

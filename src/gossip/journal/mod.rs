@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::info;
 
-use super::actions::{Action, ActionKind, RETENTION, Subject};
+use super::actions::{Action, ActionKind, LONGEST_ACTION, RETENTION, Subject};
 use super::message::Record;
 
 mod words;
@@ -19,7 +19,7 @@ mod words;
 const MAX_ENTRIES: usize = 1_000;
 /// The limit for the reporting nodes of all entries together: twenty faults on 5,000 nodes.
 const MAX_SHARES: usize = 100_000;
-/// An entry is logged once no node has joined it for this long.
+/// An entry is logged once no node has joined it for this long, and again once it has stopped growing.
 const SETTLING_TIME: Duration = Duration::from_secs(10);
 
 /// What this node has seen, as opposed to done.
@@ -47,23 +47,30 @@ struct Share {
     last: ([u8; 8], u32, [u32; 2]),
     /// The connections through the agent, and those in pods.
     counts: [u32; 2],
+    /// How many agent processes have acted.
+    processes: u32,
 }
 
 impl Share {
-    /// Reports repeat an action, so only the growth of its counts is news.
-    fn add(&mut self, instance: [u8; 8], action: &Action) {
+    /// Reports repeat an action, so only the growth of its counts is news. Returns whether there is any.
+    fn add(&mut self, instance: [u8; 8], action: &Action) -> bool {
         let (known_instance, number, mut known) = self.last;
+        let before = (self.counts, self.processes);
         if instance != known_instance || action.number > number {
             known = [0; 2];
         } else if action.number < number {
-            return;
+            return false;
         }
+        self.processes = self
+            .processes
+            .saturating_add((instance != known_instance).into());
         for (place, count) in [action.connections, action.in_pods].into_iter().enumerate() {
             self.counts[place] =
                 self.counts[place].saturating_add(count.saturating_sub(known[place]));
             known[place] = known[place].max(count);
         }
         self.last = (instance, action.number, known);
+        before != (self.counts, self.processes)
     }
 }
 
@@ -82,8 +89,9 @@ pub(crate) struct Entry {
     /// This node's name, and its share.
     own: Option<(String, Share)>,
     reported: BTreeMap<Box<str>, Share>,
-    /// When a node last joined the entry; [`None`] once it is logged.
+    /// When the entry last had news; [`None`] once that is logged.
     unlogged: Option<Instant>,
+    was_logged: bool,
 }
 
 impl Entry {
@@ -98,11 +106,22 @@ impl Entry {
 
     /// The connections through the agents, and those in pods.
     pub(crate) fn counts(&self) -> [u64; 2] {
-        let shares = || {
-            let own = self.own.iter().map(|(_, share)| share);
-            own.chain(self.reported.values())
+        [0, 1].map(|place| self.sum(|share| share.counts[place]))
+    }
+
+    fn sum(&self, part: impl Fn(&Share) -> u32) -> u64 {
+        let own = self.own.iter().map(|(_, share)| share);
+        let shares = own.chain(self.reported.values());
+        shares.map(|share| u64::from(part(share))).sum()
+    }
+
+    /// Whether it has this action of that agent process, or a later one.
+    fn has(&self, actor: &Record, is_own: bool, action: &Action) -> bool {
+        let share = match is_own {
+            true => self.own.as_ref().map(|(_, share)| share),
+            false => self.reported.get(actor.name.as_str()),
         };
-        [0, 1].map(|place| shares().map(|share| u64::from(share.counts[place])).sum())
+        share.is_some_and(|share| share.last.0 == actor.instance && share.last.1 >= action.number)
     }
 
     /// An apiserver that starts looks hung, but has no clients that could notice. An eviction that is
@@ -141,16 +160,21 @@ impl Journal {
     }
 
     /// Makes an entry, unless it would only repeat whether `server` is ready.
-    pub(super) fn see(&mut self, now: Instant, own: &Record, server: String, sight: Sight) {
+    pub(super) fn see(&mut self, at: Instant, own: &Record, server: String, sight: Sight) {
         let is_news = match sight {
             Sight::NotReady(_) => self.unready.insert(server.clone()),
             Sight::Ready => self.unready.remove(&server),
             _ => true,
         };
         if is_news {
-            let place = self.push(now, Topic::Seen(sight), server);
+            // The ages of orders are rounded, which must not change their sequence.
+            let is_earlier =
+                |entry: &&Entry| matches!(entry.topic, Topic::Seen(_)) && entry.server == server;
+            let last = self.entries.iter().rfind(is_earlier);
+            let began = last.map_or(at, |entry| entry.began.max(at));
+            let place = self.push(began, Topic::Seen(sight), server);
             let entry = &mut self.entries[place];
-            (entry.own, entry.unlogged) = (Some((own.name.clone(), Share::default())), Some(now));
+            (entry.own, entry.unlogged) = (Some((own.name.clone(), Share::default())), Some(at));
             self.limit();
         }
     }
@@ -174,14 +198,24 @@ impl Journal {
             ..action.subject
         });
         let gap = action.subject.longest_gap();
-        let is_same_fault = |entry: &Entry| {
+        let is_near = |entry: &Entry| {
             entry.topic == topic
                 && entry.server == server
                 && began < entry.latest + gap
                 && entry.began < began + gap
         };
-        let place = self.entries.iter().position(is_same_fault);
-        let place = place.unwrap_or_else(|| self.push(began, topic, server));
+        let is_same_fault = |entry: &Entry| {
+            let (first, last) = (entry.began.min(began), entry.latest.max(began));
+            last < first + LONGEST_ACTION && !self.has_relapsed(&server, first, last)
+        };
+        let find = |fits: &dyn Fn(&Entry) -> bool| {
+            let mut entries = self.entries.iter();
+            entries.position(|entry| is_near(entry) && fits(entry))
+        };
+        // Each report rounds the age anew, which must not move an action to another entry.
+        let place = find(&|entry| entry.has(actor, is_own, action))
+            .or_else(|| find(&is_same_fault))
+            .unwrap_or_else(|| self.push(began, topic, server));
         let entry = &mut self.entries[place];
         (entry.began, entry.latest) = (entry.began.min(began), entry.latest.max(began));
 
@@ -197,12 +231,24 @@ impl Journal {
                 .entry(actor.name.as_str().into())
                 .or_default()
         };
-        share.add(actor.instance, action);
+        if share.add(actor.instance, action) && entry.was_logged {
+            entry.unlogged = Some(now);
+        }
         if before != (entry.own.is_some(), entry.reported.len()) {
             entry.unlogged = Some(now);
             entry.cluster_size = entry.cluster_size.max(self.cluster_size);
             self.limit();
         }
+    }
+
+    /// Whether this node saw `server` recover, and fail again, between these times.
+    fn has_relapsed(&self, server: &str, from: Instant, to: Instant) -> bool {
+        let entries = self.entries.iter();
+        let mut topics = entries
+            .filter(|entry| (from..=to).contains(&entry.began) && entry.server == server)
+            .map(|entry| &entry.topic);
+        topics.any(|topic| *topic == Topic::Seen(Sight::Ready))
+            && topics.any(|topic| matches!(topic, Topic::Seen(Sight::NotReady(_))))
     }
 
     fn push(&mut self, began: Instant, topic: Topic, server: String) -> usize {
@@ -217,6 +263,7 @@ impl Journal {
             own: None,
             reported: BTreeMap::new(),
             unlogged: None,
+            was_logged: false,
         });
         self.entries.len() - 1
     }
@@ -246,11 +293,11 @@ impl Journal {
         self.log(now, SETTLING_TIME);
     }
 
-    /// Logs the entries that no node has joined for `settling_time`, unless they are logged.
+    /// Logs the entries whose last news is at least `settling_time` old, unless it is logged.
     pub(super) fn log(&mut self, now: Instant, settling_time: Duration) {
         for entry in &mut self.entries {
             if entry.unlogged.is_some_and(|at| now >= at + settling_time) && entry.has_effect() {
-                entry.unlogged = None;
+                (entry.unlogged, entry.was_logged) = (None, true);
                 let (text, ago_s) = (entry.to_string(), (now - entry.began).as_secs());
                 // The log limits each statement by itself, so reports do not displace this node's lines.
                 if entry.own.is_some() {

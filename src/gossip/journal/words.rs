@@ -67,6 +67,14 @@ impl Entry {
             ActionKind::EvictionsOff => format!("`evict` is false on {who}"),
             ActionKind::EvictionsOn => format!("`evict` is true again on {who}"),
         };
+        let times = self.sum(|share| share.processes);
+        let ends_a_process = matches!(
+            subject.kind,
+            ActionKind::Crashed | ActionKind::LostHandover | ActionKind::Stopped
+        );
+        if ends_a_process && times > count as u64 {
+            text += &format!(", {times} times");
+        }
         let connections =
             |count| format!("{count} connection{}", if count == 1 { "" } else { "s" });
         text += &match self.counts() {
@@ -94,8 +102,12 @@ impl Display for Entry {
                 write!(f, "{server} is not ready for this node: {evidence}")
             }
             Topic::Seen(Sight::Ready) => write!(f, "{server} is ready again"),
-            Topic::Seen(Sight::Paused(left)) => {
-                write!(f, "resets are paused for {}", duration(left.as_secs_f64()))
+            Topic::Seen(Sight::Paused(length)) => {
+                write!(
+                    f,
+                    "resets are paused for {}",
+                    duration(length.as_secs_f64())
+                )
             }
             Topic::Seen(Sight::Resumed) => f.write_str("resets are resumed"),
             Topic::Seen(Sight::PauseExpired) => f.write_str("the pause has expired"),

@@ -145,3 +145,142 @@ async fn resets_that_go_on_keep_a_recent_entry() {
         );
     });
 }
+
+#[tokio::test(crate = "lab::virtual_time")]
+async fn an_agent_that_keeps_crashing_keeps_a_recent_entry_that_counts_its_crashes() {
+    let lan = Lan::new();
+    let (control_plane, mut worker) = lan.cluster().await;
+    for _ in 0..20 {
+        drop(worker);
+        worker = lan.worker(9, &[1]);
+        worker.gossip.record(ActionKind::Crashed.into(), 0);
+        sleep(secs(21)).await;
+    }
+    let expected = [15, 5].map(|times| {
+        format!("the agent on node-9 started after a crash or a loss of power, {times} times")
+    });
+    assert_eq!(control_plane[0].events(), expected);
+}
+
+/// Reports the first action of the node with this number.
+fn report(
+    journal: &mut Journal,
+    now: Instant,
+    node: u32,
+    kind: ActionKind,
+    connections: u32,
+    age_s: u32,
+) {
+    let actor = Record {
+        name: format!("node-{node}"),
+        ..Record::default()
+    };
+    let action = Action {
+        number: 1,
+        age_s,
+        subject: Subject {
+            kind,
+            ..eviction(3)
+        },
+        connections,
+        in_pods: 0,
+    };
+    journal.add(now, &actor, false, "cp".into(), &action);
+}
+
+#[test]
+fn resets_that_pass_from_node_to_node_keep_a_recent_entry_and_count_once() {
+    for kind in [ActionKind::Evicted, ActionKind::Rebalanced] {
+        let (mut journal, start) = (Journal::default(), Instant::now());
+        for node in 0..60 {
+            // The reports of one action disagree on when it began, because its age is rounded.
+            for (after_ms, age_s) in [(0, 0), (1_500, 2), (2_500, 2)] {
+                let now = start + Duration::from_millis(u64::from(node) * 19_990 + after_ms);
+                report(&mut journal, now, node, kind, 1, age_s);
+            }
+        }
+        let entries = journal.entries();
+        assert!(entries.last().unwrap().began > start + secs(880));
+        let connections = entries.iter().map(|entry| entry.counts()[0]);
+        assert_eq!(connections.sum::<u64>(), 60);
+    }
+}
+
+#[tokio::test(crate = "lab::virtual_time")]
+async fn the_log_has_an_entry_soon_and_its_final_count_later() {
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let subscriber = tracing_subscriber::fmt().with_writer(log.reopen().unwrap());
+    tracing::subscriber::with_default(subscriber.finish(), || {
+        let (mut journal, start) = (Journal::default(), Instant::now());
+        for second in 0..100 {
+            let (now, connections) = (start + secs(second.into()), 1 + second.min(59));
+            report(
+                &mut journal,
+                now,
+                1,
+                ActionKind::Evicted,
+                connections,
+                second,
+            );
+            journal.tick(now);
+        }
+    });
+    let text = std::fs::read_to_string(log.path()).unwrap();
+    let counts = text.lines().filter_map(|line| line.split_once("(dead): "));
+    assert_eq!(
+        Vec::from_iter(counts.map(|(_, rest)| &rest[..2])),
+        ["11", "60"]
+    );
+}
+
+#[tokio::test(crate = "lab::virtual_time")]
+async fn a_fault_after_a_recovery_has_its_own_entry_but_a_late_node_does_not() {
+    for is_cut_off in [false, true] {
+        let lan = Lan::new();
+        let (control_plane, worker) = lan.cluster().await;
+        let (late, endpoint) = (&control_plane[1], eviction(3).endpoint.unwrap());
+        let all_see = async |sight: Sight| {
+            for node in [&control_plane[0], late, &worker] {
+                node.gossip.see(endpoint, sight.clone());
+            }
+            sleep(secs(4)).await;
+        };
+        lan.cut_off(if is_cut_off { &[9] } else { &[] });
+        for connections in [2, 3] {
+            all_see(Sight::NotReady("hangs".into())).await;
+            control_plane[0].gossip.record(eviction(3), 100);
+            worker.gossip.record(eviction(3), connections);
+            sleep(secs(4)).await;
+            all_see(Sight::Ready).await;
+            late.gossip.record(eviction(3), 10);
+            sleep(secs(2)).await;
+        }
+        lan.cut_off(&[]);
+        sleep(secs(30)).await;
+        let events = control_plane[0].events();
+        let resets = events.iter().filter_map(|text| text.split_once("left "));
+        assert_eq!(
+            Vec::from_iter(resets.map(|(_, rest)| rest)),
+            [112, 113].map(|count| format!("node-3 (dead): {count} connections")),
+            "{events:#?}"
+        );
+    }
+}
+
+#[tokio::test(crate = "lab::virtual_time")]
+async fn resets_at_both_addresses_of_an_apiserver_count() {
+    let lan = Lan::new();
+    let (control_plane, worker) = lan.cluster().await;
+    let mut settings = lan.settings(4, true);
+    settings.apiservers.push((at(44).ip(), 6443).into());
+    let _both = lan.start(4, &[1], settings);
+    sleep(secs(30)).await;
+    for (host, connections) in [(4, 0), (44, 0), (4, 2), (44, 3)] {
+        for node in [&control_plane[0], &worker] {
+            node.gossip.record(eviction(host), connections);
+        }
+        sleep(secs(3)).await;
+    }
+    let expected = ["2 of 5 nodes left node-4 (dead): 10 connections"];
+    assert_eq!(control_plane[0].events(), expected);
+}

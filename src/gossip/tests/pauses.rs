@@ -141,3 +141,28 @@ async fn other_nodes_correct_an_age_that_a_wrong_clock_has_given() {
     sleep(secs(30)).await;
     assert!(rebooted.left().is_some() && worker.left().is_some());
 }
+
+#[tokio::test(crate = "lab::virtual_time")]
+async fn an_order_that_a_node_hears_late_has_the_time_at_which_it_was_given() {
+    let lan = Lan::new();
+    let (mut control_plane, _worker) = lan.cluster().await;
+    control_plane[1].order(100, HOUR);
+    sleep(secs(60)).await;
+    control_plane[0] = lan.control_plane(1, &[2]);
+    sleep(secs(10)).await;
+    lan.cut_off(&[1]);
+    control_plane[1].order(200, 0);
+    sleep(secs(20)).await;
+    lan.cut_off(&[]);
+    sleep(secs(30)).await;
+    assert_eq!(
+        control_plane[0].events(),
+        ["resets are paused for 60 min", "resets are resumed"]
+    );
+    control_plane[0].gossip.journal(|entries| {
+        for (entry, expected) in entries.iter().zip([120, 50]) {
+            let age = entry.began.elapsed();
+            assert!(age.abs_diff(secs(expected)) <= secs(3), "{age:?}");
+        }
+    });
+}

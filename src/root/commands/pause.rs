@@ -21,7 +21,7 @@ use crate::world::real::{Files, runtime};
 /// In a cluster of 5,000 nodes, a node takes up to 8 s to confirm, and longer if a datagram is lost.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(15);
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-const REMEDY: &str = "Run this as root on a control-plane node whose agent has this version, \
+const REMEDY: &str = "Run this as root on a control-plane node whose agent gossips and has this version, \
     and give the same --state-dir as to that agent";
 
 #[derive(Debug, Args)]

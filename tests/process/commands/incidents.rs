@@ -120,6 +120,8 @@ async fn a_pause_spares_the_clients_of_a_hung_apiserver_and_the_events_tell_all(
     wait_for(&cluster, &["status", "--cluster"], "All right").await?;
     wait_for(&cluster, &["status", "--cluster"], left).await?;
 
+    let (_, text) = ask(&cluster, 0, &["events", "--since", "7d"])?;
+    ensure!(text.contains("Events are kept for 24 h"), "{text}");
     let events: Vec<Value> = serde_json::from_str(&ask(&cluster, 0, &["events", "--json"])?.1)?;
     let is_eviction = |event: &&Value| event["kind"] == "evicted" && event["apiserver"] == "cp-2";
     let eviction = events.iter().find(is_eviction).context("no eviction")?;
