@@ -16,6 +16,8 @@ pub(crate) struct ClusterEvent {
     /// When it began, by the clock of the asked node, in the format of RFC 3339.
     pub time: String,
     pub ago_s: f64,
+    /// The seconds since the last of its actions began.
+    pub latest_ago_s: f64,
     pub kind: String,
     /// The name of the apiserver's node, or else the endpoint's address.
     pub apiserver: Option<String>,
@@ -45,6 +47,7 @@ impl ClusterEvent {
         ClusterEvent {
             time: format!("{:.0}", began.unwrap_or_default()),
             ago_s: age.as_secs_f64(),
+            latest_ago_s: entry.latest.elapsed().as_secs_f64(),
             kind: entry.kind().to_owned(),
             apiserver: (!entry.server.is_empty()).then(|| entry.server.clone()),
             load_balancer: entry.is_load_balancer,

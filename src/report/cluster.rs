@@ -153,7 +153,7 @@ fn recent_events(view: &ClusterView) -> Option<ClusterFinding> {
     let recent = Vec::from_iter(
         view.events
             .iter()
-            .filter(|event| event.ago_s <= RECENT_SECONDS),
+            .filter(|event| event.latest_ago_s <= RECENT_SECONDS),
     );
     let is_action = |event: &&&ClusterEvent| !["ready", "not_ready"].contains(&event.kind.as_str());
     let event = recent.iter().find(is_action).or(recent.first())?;
@@ -269,6 +269,27 @@ problem  No gossip from 1 node. If deleted, give --nodes N
          worker-3
 "
         );
+    }
+
+    #[test]
+    fn an_entry_is_recent_as_long_as_its_last_action_is() {
+        for (latest_ago_s, is_recent) in [(590.0, true), (610.0, false)] {
+            let mut view = Cluster::new(3, 3).view();
+            view.events.push(ClusterEvent {
+                time: String::new(),
+                ago_s: 800.0,
+                latest_ago_s,
+                kind: "crashed".into(),
+                apiserver: None,
+                load_balancer: false,
+                reason: None,
+                text: "the crashes".into(),
+                nodes: Nodes::default(),
+                connections: 0,
+                in_pods: 0,
+            });
+            assert_eq!(text(&view).to_string().contains("the crashes"), is_recent);
+        }
     }
 
     #[test]

@@ -14,7 +14,7 @@ const INDENT: usize = 10;
 
 #[derive(Debug, Args)]
 pub(crate) struct Events {
-    /// Show only what began within this time, such as 10m or 2h
+    /// Show only what happened within this time, such as 10m or 2h
     #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = seconds)]
     since: u32,
 
@@ -25,7 +25,7 @@ pub(crate) struct Events {
 impl Events {
     pub(crate) fn execute(self) -> Result<(), Failure> {
         let mut events: Vec<ClusterEvent> = self.options.get("/events.json")?;
-        events.retain(|event| event.ago_s <= self.since.into());
+        events.retain(|event| event.latest_ago_s <= self.since.into());
         if self.options.json {
             return print_json(&events);
         }

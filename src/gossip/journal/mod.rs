@@ -81,7 +81,7 @@ pub(crate) struct Entry {
     pub(crate) is_load_balancer: bool,
     pub(crate) began: Instant,
     /// When the last of its actions began.
-    latest: Instant,
+    pub(crate) latest: Instant,
     /// The most nodes that were live when one joined the entry.
     cluster_size: u32,
     /// It began before this journal, so nodes that have restarted since are missing.
@@ -115,13 +115,14 @@ impl Entry {
         shares.map(|share| u64::from(part(share))).sum()
     }
 
-    /// Whether it has this action of that agent process, or a later one.
-    fn has(&self, actor: &Record, is_own: bool, action: &Action) -> bool {
+    /// The number of the last action that it has of this agent process.
+    fn last_of(&self, actor: &Record, is_own: bool) -> Option<u32> {
         let share = match is_own {
             true => self.own.as_ref().map(|(_, share)| share),
             false => self.reported.get(actor.name.as_str()),
         };
-        share.is_some_and(|share| share.last.0 == actor.instance && share.last.1 >= action.number)
+        let (instance, number, _) = share?.last;
+        (instance == actor.instance).then_some(number)
     }
 
     /// An apiserver that starts looks hung, but has no clients that could notice. An eviction that is
@@ -208,13 +209,20 @@ impl Journal {
             let (first, last) = (entry.began.min(began), entry.latest.max(began));
             last < first + LONGEST_ACTION && !self.has_relapsed(&server, first, last)
         };
-        let find = |fits: &dyn Fn(&Entry) -> bool| {
-            let mut entries = self.entries.iter();
-            entries.position(|entry| is_near(entry) && fits(entry))
-        };
+        let mut near = self
+            .entries
+            .iter()
+            .enumerate()
+            .filter(|(_, entry)| is_near(entry));
         // Each report rounds the age anew, which must not move an action to another entry.
-        let place = find(&|entry| entry.has(actor, is_own, action))
-            .or_else(|| find(&is_same_fault))
+        let holders = near.clone().filter_map(|(place, entry)| {
+            let last = entry.last_of(actor, is_own)?;
+            (last >= action.number).then_some((last, place))
+        });
+        let place = holders
+            .min()
+            .map(|(_, place)| place)
+            .or_else(|| near.find_map(|(place, entry)| is_same_fault(entry).then_some(place)))
             .unwrap_or_else(|| self.push(began, topic, server));
         let entry = &mut self.entries[place];
         (entry.began, entry.latest) = (entry.began.min(began), entry.latest.max(began));

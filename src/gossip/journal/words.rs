@@ -83,12 +83,12 @@ impl Entry {
             [0, in_pods] => format!(": {} in pods", connections(in_pods)),
             [count, in_pods] => format!(": {}, and {in_pods} in pods", connections(count)),
         };
-        if subject.kind == ActionKind::Evicted
-            && count == 1
-            && self.cluster_size > 1
-            && !self.is_partial
-        {
-            text += ". No other node left it for that reason";
+        if subject.kind == ActionKind::Evicted && count == 1 {
+            if self.is_partial {
+                text += ". This agent started later, and may lack other nodes";
+            } else if self.cluster_size > 1 {
+                text += ". No other node left it for that reason";
+            }
         }
         text
     }

@@ -284,3 +284,41 @@ async fn resets_at_both_addresses_of_an_apiserver_count() {
     let expected = ["2 of 5 nodes left node-4 (dead): 10 connections"];
     assert_eq!(control_plane[0].events(), expected);
 }
+
+#[test]
+fn a_repeated_report_finds_its_entry_although_a_later_fault_was_reported_first() {
+    let (mut journal, start) = (Journal::default(), Instant::now());
+    let (actor, now) = (Record::default(), start + secs(60));
+    let hangs = || Sight::NotReady("hangs".into());
+    for (at, sight) in [(6, hangs()), (15, Sight::Ready), (25, hangs())] {
+        journal.see(start + secs(at), &actor, "cp".into(), sight);
+    }
+    report(&mut journal, now, 1, ActionKind::Evicted, 1, 30);
+    for (number, age_s, connections) in [(1, 50, 2), (2, 30, 4), (1, 50, 3)] {
+        let action = Action {
+            number,
+            age_s,
+            subject: eviction(3),
+            connections,
+            in_pods: 0,
+        };
+        journal.add(now, &actor, false, "cp".into(), &action);
+    }
+    let resets = journal.entries().into_iter();
+    let resets = resets.filter(|entry| entry.is_reported());
+    assert_eq!(
+        Vec::from_iter(resets.map(|entry| ((entry.began - start).as_secs(), entry.counts()[0]))),
+        [(10, 3), (30, 5)]
+    );
+}
+
+#[test]
+fn an_agent_that_started_after_a_fault_blames_no_single_node() {
+    let (mut journal, now) = (Journal::default(), Instant::now());
+    journal.tick(now);
+    report(&mut journal, now, 1, ActionKind::Evicted, 3, 60);
+    assert_eq!(
+        journal.entries()[0].to_string(),
+        "node-1 left cp (dead): 3 connections. This agent started later, and may lack other nodes"
+    );
+}
