@@ -23,7 +23,7 @@ use super::endpoint_set::Entry;
 use super::event::ApiserverState;
 use super::eviction::Eviction;
 use super::history::DialCounts;
-use super::ping_history::PingHistory;
+use super::ping_history::{FAULT_INTERVALS, PingHistory};
 use super::score::{Distance, Locality, Score, UpstreamPath};
 use super::strain::Strain;
 use super::time::Moment;
@@ -221,6 +221,14 @@ impl Assessment {
             && !self.has_failed_connection
             && !self.is_load_balancer()
             && !is_unproven
+    }
+
+    /// Whether this is a load balancer that may get new connections, and leads to a ready apiserver.
+    pub(super) fn is_working_load_balancer(&self) -> bool {
+        self.is_load_balancer()
+            && self.is_ready()
+            && self.score.is_some()
+            && self.pings.is_good_for(FAULT_INTERVALS)
     }
 
     /// Whether the endpoint is ready, and has had no recent fault.

@@ -29,7 +29,8 @@
 //!
 //! HTTP/2 clients reconnect and resume their watches. Others, such as `kubectl exec`, lose their
 //! work, so they are evicted only from an endpoint that stays dead for longer than a snapshot of
-//! its machine takes. Watches over HTTP/1.1 would otherwise never notice.
+//! its machine takes. Watches over HTTP/1.1 would otherwise never notice. For that, a working load
+//! balancer is as good as a reference.
 //!
 //! The 5 s are short enough to save a leader's lease, which client-go gives up after about 10 s
 //! (`RenewDeadline` in client-go's tools/leaderelection/leaderelection.go). They are long enough to
@@ -44,7 +45,7 @@
 //!   (`startGracefulShutdown` in golang.org/x/net/http2), so that port looks like such a firewall.
 //! - An eviction can outlast its fault by a second or two, and reset a connection that works again.
 //! - The pings through a load balancer end at only one of its apiservers. So a load balancer can
-//!   only be dead or cut off, and is never a reference.
+//!   only be dead or cut off, and is no reference before those 30 s.
 //! - If etcd stalls for all apiservers, and one reports that more than `ETCD_SKEW` after the others,
 //!   the others' connections are reset in vain.
 //! - An apiserver without HTTP/2 cannot be pinged, so a failover from it takes up to about 30 s.
@@ -180,14 +181,18 @@ fn eviction(
     let ignores_pings = pings.unanswered() >= FAULT_INTERVALS
         && pings.late_of_last(FAULT_INTERVALS) == FAULT_INTERVALS
         && !endpoint.may_ping_silent_backend;
-    let is_dead = (ignores_pings || endpoint.dials.unanswered() >= FAULT_INTERVALS)
-        && references(FAULT_INTERVALS).next().is_some()
+    let looks_dead = (ignores_pings || endpoint.dials.unanswered() >= FAULT_INTERVALS)
         && (has_room || !overload::explains_silence(endpoint));
+    let is_dead = looks_dead && references(FAULT_INTERVALS).next().is_some();
     let stays_dead = if ignores_pings {
         pings.good_of_last(SESSION_INTERVALS) == 0
     } else {
         endpoint.dials.unanswered() >= SESSION_INTERVALS
     };
+    // After so long, any other way to an apiserver is better, even a load balancer that may lead back.
+    let ends_sessions = looks_dead
+        && stays_dead
+        && (is_dead || all.iter().any(Assessment::is_working_load_balancer));
 
     let may_leave =
         !endpoint.is_load_balancer() && (has_room || !overload::explains_symptoms(endpoint));
@@ -239,6 +244,8 @@ fn eviction(
         ResetReason::CutOff
     } else if is_draining {
         ResetReason::ClosedPort
+    } else if ends_sessions {
+        ResetReason::Dead
     } else {
         return None;
     };
@@ -249,7 +256,7 @@ fn eviction(
         } else {
             QUIET_TIME
         },
-        quiet_time_of_others: (is_dead && stays_dead).then_some(SESSION_INTERVALS * PING_INTERVAL),
+        quiet_time_of_others: ends_sessions.then_some(SESSION_INTERVALS * PING_INTERVAL),
     })
 }
 

@@ -29,6 +29,8 @@ fn a_hang_evicts_nothing_without_a_ready_reference() {
         node.set(2, other);
         node.run_for(secs(60));
         node.set(1, Server::Hung);
+        // It has led to the only ready apiserver.
+        node.set(LOAD_BALANCER, Server::Hung);
         node.run_for(secs(60));
         let leaves =
             |effect: &Effect| matches!(effect, Effect::Reset(from, _) if *from == apiserver(1));
@@ -291,6 +293,30 @@ fn a_session_without_http2_is_reset_only_after_30_seconds() {
 }
 
 #[test]
+fn sessions_also_leave_dead_apiservers_for_a_working_load_balancer() {
+    let ends_sessions = |node: &Harness| {
+        let mut evictions = node.evictions();
+        evictions.any(|(_, eviction)| eviction.quiet_time_of_others.is_some())
+    };
+    for fault in [Server::Hung, Server::Silent] {
+        for (load_balancer, works) in [
+            (Server::Status(200), true),
+            (Server::Refusing, false),
+            (fault, false),
+        ] {
+            let mut node = Harness::new(&[1, 2]);
+            node.set(1, fault);
+            node.set(2, fault);
+            node.set(LOAD_BALANCER, load_balancer);
+            node.run_for(secs(29));
+            assert!(!ends_sessions(&node));
+            node.run_for(secs(4));
+            assert_eq!(ends_sessions(&node), works, "{fault:?}, {load_balancer:?}");
+        }
+    }
+}
+
+#[test]
 fn clients_leave_an_apiserver_that_answers_only_pings() {
     let mut node = Harness::unstarted(&[1, 2]);
     node.configure(Source::Local, &[1]);
@@ -364,6 +390,7 @@ fn clients_are_not_evicted_if_they_would_come_back() {
         node.configure(Source::Service, &[1, 2]);
         node.run_for(secs(60));
         node.set(1, fault);
+        node.set(LOAD_BALANCER, fault);
         node.run_for(secs(60));
         assert_eq!(node.first_eviction(), None, "{fault:?} beside {other:?}");
     }
