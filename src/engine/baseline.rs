@@ -56,6 +56,7 @@ impl Baseline {
             return None;
         }
         let before: BTreeSet<Endpoint> = self.addresses().collect();
+        let is_first = matches!(self, Baseline::Unset);
         match self {
             Baseline::Unread => {}
             Baseline::Set(addresses) if configuration.demands_signatures() => {
@@ -68,12 +69,20 @@ impl Baseline {
                     *since = is_ageing.then(|| since.unwrap_or(now));
                 }
             }
-            // This is the first list, or the operator vouches for it with `allow-cidrs`.
+            // This is the first list, or the operator vouches for a part of it with `allow-cidrs`.
             Baseline::Unset | Baseline::Set(_) => {
-                *self = Baseline::of(&listed | &configuration.endpoints_of(Source::Departed));
+                let is_allowed =
+                    |address: &Endpoint| configuration.allowlist.allows(address.addr());
+                let mut addresses = &listed | &configuration.endpoints_of(Source::Departed);
+                // A list without an allowed address replaces none that is allowed.
+                if !listed.iter().any(is_allowed) {
+                    addresses.extend(&before);
+                }
+                addresses.retain(is_allowed);
+                *self = Baseline::of(addresses);
             }
         }
         let after: BTreeSet<Endpoint> = self.addresses().collect();
-        (after != before).then_some(after)
+        (is_first || after != before).then_some(after)
     }
 }

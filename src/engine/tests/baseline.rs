@@ -171,6 +171,36 @@ fn allow_cidrs_needs_no_signature_and_its_addresses_stay_trusted() {
 }
 
 #[test]
+fn an_address_that_allow_cidrs_has_excluded_stays_unsigned() {
+    let only_first = Allowlist(vec![AllowedNetwork {
+        network: "10.0.0.1/32".parse().unwrap(),
+        port: 6443,
+    }]);
+    // The first list, the list beside the setting, and the saved baseline.
+    let table: [(&[u8], &[u8], &[u8]); 4] = [
+        (&[1], &[1, RELAY], &[1]),
+        (&[1], &[RELAY], &[1]),
+        (&[1, RELAY], &[1, RELAY], &[1]),
+        (&[], &[RELAY], &[]),
+    ];
+    for (first, forged, saved) in table {
+        let mut node = Harness::enabled(first, None);
+        node.configuration.allowlist = only_first.clone();
+        node.configure(Source::Service, forged);
+        node.run_for(secs(5));
+        node.configuration.allowlist = Allowlist::default();
+        node.configure(Source::Service, forged);
+        node.run_for(secs(5));
+        assert_eq!(
+            node.saved_baseline().unwrap(),
+            saved,
+            "{first:?}, {forged:?}"
+        );
+        assert!(!node.eligible().contains(&RELAY), "{first:?}, {forged:?}");
+    }
+}
+
+#[test]
 fn the_operators_own_list_needs_no_signature() {
     let mut node = Harness::enabled(&[1], None);
     node.configuration.follows_service = false;
