@@ -36,7 +36,6 @@ pub mod gossip {
     pub use crate::gossip::crypto::{Cipher, Keyring, Kind};
     pub use crate::gossip::fuzz::receive as fuzz;
     pub use crate::gossip::message::{Record, Report, Update, decode, encode};
-    pub use crate::gossip::pause::PauseOrder;
     pub use crate::protection::verdict::Level;
 }
 
@@ -76,6 +75,10 @@ pub mod service {
 
 pub mod text {
     pub use crate::support::text::{NotText, decode, printable};
+}
+
+pub mod yaml {
+    pub use crate::support::yaml::options;
 }
 
 pub mod world {

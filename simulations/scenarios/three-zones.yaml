@@ -10,7 +10,6 @@ cluster:
     - [20, 0.3, 30]
     - [40, 30, 0.3]
   # These nodes are named cp-1, cp-2, cp-3, east-1, east-2 and so on. Each has a kubelet.
-  # With `first-release: true`, a group gossips as version 0.1.0-rc.1 does: without figures of CPU, events or pauses.
   nodes:
     - {control-plane: true, zone: 0}
     - {control-plane: true, zone: 1}

@@ -207,17 +207,17 @@ fn events(scenario: &str) -> String {
 
 #[test]
 #[ignore = "computes for long: .ci/run long-tests"]
-fn only_upgraded_nodes_pause_and_report() {
-    let log = events("mixed-versions.yaml");
+fn the_events_name_a_pause_and_what_it_holds_back() {
+    let log = events("pause-in-the-events.yaml");
     let count = |text: &str| log.matches(&format!("text=\"{text}")).count();
-    // Five nodes are upgraded, and two of them are control-plane nodes.
+    // Each control-plane node logs an entry once.
     for entry in [
         "resets are paused",
-        "5 of 9 nodes stayed on cp-2 (dead), because of the pause",
+        "9 of 9 nodes stayed on cp-2 (dead), because of the pause",
         "resets are resumed",
-        "5 of 9 nodes left cp-3 (dead)",
+        "9 of 9 nodes left cp-3 (dead)",
     ] {
-        assert_eq!(count(entry), 2, "{entry}: {log}");
+        assert_eq!(count(entry), 3, "{entry}: {log}");
     }
     // Pings through the load balancer have ended at the hung apiservers, which is no fault of its own.
     assert!(!log.contains("may lead to"), "{log}");

@@ -34,7 +34,6 @@ pub(crate) struct ClusterView {
     /// Recent changes in the apiservers' health, newest first.
     pub changes: Vec<StateChange>,
     /// The last events, newest first, with only some names of their nodes.
-    #[serde(default)]
     pub events: Vec<ClusterEvent>,
 }
 
@@ -108,7 +107,6 @@ pub(crate) struct Apiserver {
     /// This apiserver's percentage of all reported connections.
     pub share: u64,
     /// [`None`] if the node that serves this view gets no figures of the apiserver's CPU.
-    #[serde(default)]
     pub cpu: Option<Cores>,
 }
 

@@ -47,10 +47,8 @@ pub(crate) struct Status {
     pub pods: Option<PodStatus>,
     pub verdict: Verdict,
     /// The seconds for which resets are still paused; [`None`] if they are not.
-    #[serde(default)]
     pub paused_s: Option<f64>,
-    /// Identifies the newest order to pause or resume; 0 if there was none in the last day.
-    #[serde(default)]
+    /// Identifies the newest order to pause or resume; 0 if there was none.
     pub pause_generation: u32,
 }
 
@@ -190,10 +188,8 @@ pub(crate) struct PeerStatus {
     /// The node's total number of upstream connections; [`None`] unless it is alive.
     pub connections: Option<u32>,
     /// [`None`] unless the node is alive.
-    #[serde(default)]
     pub verdict: Option<Level>,
     /// See [`Status::pause_generation`].
-    #[serde(default)]
     pub pause_generation: u32,
 }
 

@@ -38,7 +38,7 @@ pub(crate) mod driver;
 pub(crate) mod process;
 pub(crate) mod reporting;
 mod shared;
-mod state;
+pub(crate) mod state;
 #[cfg(test)]
 mod tests;
 
@@ -49,7 +49,7 @@ use self::reporting::backend::role;
 use self::reporting::counters::Counters;
 use self::shared::{BoundAddresses, Conditions, SharedState};
 use self::state::files;
-use self::state::learnt::{self, Learnt};
+use self::state::learnt::{self, Learnt, Proof};
 use self::state::retrying_store::RetryingStore;
 use driver::{Command, Driver, DriverQueues};
 
@@ -371,6 +371,10 @@ fn start_learnt(
     let learnt = watch::Sender::new(Learnt {
         cluster: config.cluster.clone(),
         ca: world.prober.ca_fingerprints(),
+        proof: Proof {
+            of_ca: false,
+            of_name: config.gossip.is_none(),
+        },
         ..Learnt::default()
     });
     if config.gossip.is_none() && !config.follows_service && config.service_endpoints.is_empty() {
@@ -394,7 +398,9 @@ fn start_pause(
     let task = config.gossip.is_some().then(|| {
         let (path, cluster) = (config.state_dir.join(files::PAUSE), config.cluster.clone());
         let (world, pause) = (world.clone(), pause.clone());
-        let task = async move { state::pause::follow(&world, &path, cluster, pause).await };
+        let task = async move {
+            state::pause::follow(&*world.store, &*world.wall, &path, cluster, pause).await;
+        };
         AbortOnDropHandle::new(tokio::spawn(task))
     });
     (pause, task)

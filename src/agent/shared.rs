@@ -160,9 +160,12 @@ impl SharedState {
                 "this node lacks the signing keyring; run the command on another control-plane node",
             );
         }
-        let wall = self.world.wall.unix_seconds();
+        let reported = gossip.survey(|survey| {
+            let peers = survey.peers.iter();
+            peers.map(|peer| peer.record.pause.generation).max()
+        });
         self.pause
-            .send_modify(|pause| pause.give(Instant::now(), wall, seconds));
+            .send_modify(|pause| pause.give(Instant::now(), reported.unwrap_or(0), seconds));
         Ok(self.pause.borrow().order(Instant::now()).generation)
     }
 
@@ -205,12 +208,12 @@ impl SharedState {
         });
         let all = proxy.chain([admin]).chain(gossip);
         // All of 127.0.0.0/8 is local, although only 127.0.0.1 is assigned to an interface.
-        let has = |ip: IpAddr| {
-            ip.is_unspecified()
-                || (ip.is_ipv4() && ip.is_loopback())
-                || admin::Backend::has_address(self, ip)
+        let lacks = |ip: IpAddr| {
+            !ip.is_unspecified()
+                && !(ip.is_ipv4() && ip.is_loopback())
+                && matches!(self.world.datagram.is_own_address(ip), Ok(false))
         };
-        let missing = all.filter(move |addr| !has(addr.ip()));
+        let missing = all.filter(move |addr| lacks(addr.ip()));
         missing.map(|addr| {
             format!(
                 "this machine does not have the listen address {addr}: it is served once it does"

@@ -121,6 +121,24 @@ pub(super) fn check_visible(text: &str) -> Result<(), InvalidValue> {
     ))
 }
 
+/// The settings in which any text is valid, so that a slip silently names something else. Any other
+/// setting has a syntax, or names a file that must exist.
+pub(super) const FREE_TEXTS: [&str; 2] = ["cluster", "state-dir"];
+pub(super) const ESCAPED_SPACE: &str = "\\u0020";
+
+/// Fails if `text` begins or ends with a space.
+pub(super) fn check_ends(text: &str) -> Result<(), InvalidValue> {
+    if text.trim_matches(' ') == text {
+        return Ok(());
+    }
+    Err(InvalidValue::new(
+        format!("{} begins or ends with a space", quoted(text)),
+        format!(
+            "remove it; if you mean that space, write {ESCAPED_SPACE} in double quotes in the file"
+        ),
+    ))
+}
+
 /// Quotes untrusted text for a message: escapes control characters, and truncates long text.
 pub(crate) fn quoted(text: &str) -> String {
     const MAX_CHARS: usize = 100;

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use hyper::header::HeaderValue;
 use ipnet::IpNet;
-use jiff::fmt::friendly::SpanParser;
 use rustls_pki_types::{DnsName, ServerName};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::ParseError;
@@ -15,6 +14,7 @@ use tracing_subscriber::filter::ParseError;
 use super::error::{InvalidValue, quoted};
 use super::types::{ConfiguredEndpoint, Host, HostPort, LogFormat};
 use crate::engine::allowlist::AllowedNetwork;
+use crate::support::duration;
 
 /// Maximum length of a cluster's ID, in bytes.
 const MAX_CLUSTER_LENGTH: usize = 64;
@@ -298,7 +298,7 @@ pub(super) fn max_connections(text: &str) -> Result<usize, InvalidValue> {
 
 /// Zero is rejected, because it often means "off" elsewhere, and would mean "at once" here.
 pub(super) fn duration_or_never(text: &str) -> Result<Option<Duration>, InvalidValue> {
-    match SpanParser::new().parse_unsigned_duration(text) {
+    match duration::parse(text) {
         Ok(duration) if !duration.is_zero() => Ok(Some(duration)),
         _ if text.eq_ignore_ascii_case("never") => Ok(None),
         _ => Err(InvalidValue::new(
@@ -537,6 +537,12 @@ mod tests {
         }
         assert_eq!(log_format("JSON"), Ok(LogFormat::Json));
         assert_eq!(duration_or_never("Never"), Ok(None));
+        for (text, millis) in [("1H", 3_600_000), ("1d", 86_400_000), ("1.5s", 1_500)] {
+            assert_eq!(
+                duration_or_never(text),
+                Ok(Some(Duration::from_millis(millis)))
+            );
+        }
         // As a regular expression, this would be invalid.
         assert!(log_level("info,[a{b=(}]=debug").is_ok());
         for bad in ["maybe", "1", ""] {

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::Args;
 use rustix::fs::{Access, access};
 
-use super::error::{ConfigError, Origin, check_visible};
+use super::error::{ConfigError, FREE_TEXTS, Origin, check_ends, check_visible};
 use super::files::{self, MAX_FILE_BYTES};
 use super::settings::Settings;
 use super::types::Config;
@@ -87,9 +87,12 @@ impl Sources {
         }
         // A list's flag is singular: the setting `seeds` has the flag `--seed`.
         let flag = |key: &str| Origin::Flag(key.trim_end_matches('s').to_owned());
-        // Any other setting has a syntax, or names a file, so that a wrong character shows by itself.
-        check_visible(self.flags.cluster.as_deref().unwrap_or_default())
-            .map_err(|invalid| flag("cluster").error("cluster", invalid.problem, invalid.fix))?;
+        for key in FREE_TEXTS {
+            let text = self.flags.values(key).concat();
+            check_visible(&text)
+                .and_then(|()| check_ends(&text))
+                .map_err(|invalid| flag(key).error(key, invalid.problem, invalid.fix))?;
+        }
         let merged = file.overlay(&self.flags.clone().with_origin(flag));
         Ok(merged.with_defaults(self.hostname.as_deref()))
     }

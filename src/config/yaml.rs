@@ -1,7 +1,6 @@
 //! Reads and writes the configuration file.
 //!
-//! A scalar is taken as the text in the file, so that `node: 007` is the name `007`. The library's
-//! default limits on depth, size and aliases protect against hostile files.
+//! A scalar is taken as the text in the file, so that `node: 007` is the name `007`.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -10,9 +9,12 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
 use serde_saphyr::{Error, NonFiniteFloatPolicy, Spanned, UserMessageFormatter};
 
-use super::error::{ConfigError, Origin, check_visible, quoted};
+use super::error::{
+    ConfigError, ESCAPED_SPACE, FREE_TEXTS, Origin, check_ends, check_visible, quoted,
+};
 use super::settings::Settings;
-use crate::support::text::{NotText, decode, is_invisible, yaml_error_line};
+use crate::support::text::{NotText, decode, is_invisible};
+use crate::support::yaml;
 
 /// The agent's configuration file, which the root service generates and validates.
 pub(crate) const AGENT_FILE: &str = "/var/lib/prismesh-root/agent.yaml";
@@ -34,7 +36,8 @@ impl Settings {
         })?;
         let file = File { path, text };
         // No person has typed the agent's file, whose cluster's name may come from the Secret.
-        if path != Path::new(AGENT_FILE) {
+        let is_typed = path != Path::new(AGENT_FILE);
+        if is_typed {
             file.check_visible()?;
         }
 
@@ -44,8 +47,10 @@ impl Settings {
         let mut settings: Settings = file.parse().map_err(|error| {
             let place = error.location().map(|at| (at.line(), at.column()));
             match keys.iter().rfind(|(key, _)| Some(*key) <= place) {
-                Some((_, setting)) => file.wrong_type(yaml_error_line(file.text, &error), setting),
-                None => file.invalid(&error),
+                Some((_, setting)) if !yaml::is_over_budget(&error) => {
+                    file.wrong_type(yaml::error_line(file.text, &error), setting)
+                }
+                _ => file.invalid(&error),
             }
         })?;
 
@@ -55,6 +60,13 @@ impl Settings {
             // default.
             if !values.contains_key(&setting) {
                 return Err(file.wrong_type(line, &setting));
+            }
+            if is_typed && FREE_TEXTS.contains(&setting.as_str()) {
+                file.check_ends(
+                    line,
+                    &setting,
+                    values[&setting].as_str().unwrap_or_default(),
+                )?;
             }
             let (path, items) = (path.to_owned(), file.items_after(line));
             settings
@@ -123,10 +135,12 @@ fn plain(value: &Value) -> String {
 /// Formats a value as JSON that is also valid YAML, by escaping the characters that YAML forbids,
 /// and invisible ones.
 fn json(value: &Value) -> String {
+    let has_outer_space = value.as_str().is_some_and(|text| check_ends(text).is_err());
     let mut text = String::new();
     for character in value.to_string().chars() {
         let code = u32::from(character);
-        if matches!(code, 0x7f..=0x9f | 0xfffe | 0xffff) || is_invisible(character) {
+        let is_hidden = is_invisible(character) || character == ' ' && has_outer_space;
+        if matches!(code, 0x7f..=0x9f | 0xfffe | 0xffff) || is_hidden {
             text += &format!("\\u{code:04x}");
         } else {
             text.push(character);
@@ -161,13 +175,26 @@ impl File<'_> {
         Ok(())
     }
 
+    /// Fails on a space at an end of `value`, unless the setting's line has it as an escape.
+    fn check_ends(&self, line: u64, setting: &str, value: &str) -> Result<(), ConfigError> {
+        let mut lines = (1..).zip(self.text.lines());
+        if lines.any(|(number, text)| number == line && text.contains(ESCAPED_SPACE)) {
+            return Ok(());
+        }
+        check_ends(value).map_err(|invalid| {
+            self.error(
+                line,
+                &format!("{setting}: {}", invalid.problem),
+                &invalid.fix,
+            )
+        })
+    }
+
     /// Deserialises the file. An empty file yields `T::default()`.
     fn parse<T: DeserializeOwned + Default>(&self) -> Result<T, Error> {
-        let options = serde_saphyr::options! {
-            with_snippet: false,
-            // Keep an ID such as 1e999 as a string, instead of parsing it as an infinite float.
-            non_finite_float_policy: NonFiniteFloatPolicy::AsString,
-        };
+        let mut options = yaml::options();
+        // Keep an ID such as 1e999 as a string, instead of parsing it as an infinite float.
+        options.non_finite_float_policy = NonFiniteFloatPolicy::AsString;
         serde_saphyr::from_str_with_options(self.text, options).map(Option::unwrap_or_default)
     }
 
@@ -232,7 +259,14 @@ impl File<'_> {
     }
 
     fn invalid(&self, error: &Error) -> ConfigError {
-        let line = yaml_error_line(self.text, error);
+        let line = yaml::error_line(self.text, error);
+        if yaml::is_over_budget(error) {
+            return self.error(
+                line,
+                yaml::OVER_BUDGET,
+                "write only the settings that you need",
+            );
+        }
         let message = error.render_with_formatter(&UserMessageFormatter);
         // Strip the YAML parser's "at line ..." suffix, because `ConfigError` already shows the
         // line.
@@ -402,6 +436,39 @@ mod tests {
         for settings in [read(r#"cluster: "a\u00a0""#).unwrap(), stored.unwrap()] {
             assert_eq!(settings.cluster.unwrap(), "a\u{a0}");
         }
+    }
+
+    #[test]
+    fn a_space_at_an_end_of_a_free_text_is_named_unless_it_is_escaped() {
+        for text in [
+            r#"cluster: "prod ""#,
+            "cluster: ' prod'",
+            "state-dir: '/srv/a '",
+        ] {
+            let error = rejected(&format!("node: a\n{text}"));
+            assert!(
+                error.starts_with("p.yaml:2: ") && error.contains("a space"),
+                "{error}"
+            );
+        }
+        assert_eq!(
+            read("cluster: my prod ").unwrap().cluster.unwrap(),
+            "my prod"
+        );
+        let stored = Settings::from_yaml(AGENT_FILE.as_ref(), br#"cluster: "a ""#).unwrap();
+        for text in [r#"cluster: "a\u0020""#, &stored.to_commented_yaml()] {
+            assert_eq!(read(text).unwrap().cluster.unwrap(), "a ");
+        }
+    }
+
+    #[test]
+    fn aliases_may_not_make_a_file_much_larger() {
+        let repeated = |bytes: usize, count: usize| {
+            format!("seeds: [&a {}{}]", "x".repeat(bytes), ", *a".repeat(count))
+        };
+        assert_eq!(read(&repeated(1_000, 90)).unwrap().seeds.unwrap().len(), 91);
+        let error = read(&repeated(100_000, 90)).map(drop).unwrap_err();
+        assert!(error.contains("aliases"), "{error}");
     }
 
     #[test]

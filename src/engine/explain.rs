@@ -46,17 +46,14 @@ pub struct Explanation {
     pub last_resort: bool,
     /// Whether the address has joined the Service's list later, and no control-plane node has
     /// announced it.
-    #[serde(default)]
     pub unsigned: bool,
     /// Seconds in the current state.
     pub state_s: u64,
     /// Seconds since the endpoint was last usable for a second; 0 while it is.
     pub unready_s: u64,
     /// [`None`] if this node gets no figures of the apiserver's CPU.
-    #[serde(default)]
     pub cpu: Option<Cores>,
     /// Whether the apiserver is slow, and its clients have nowhere better to go.
-    #[serde(default)]
     pub clients_stay: bool,
 }
 

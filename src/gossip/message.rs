@@ -80,7 +80,7 @@ pub struct Record {
     /// [`None`] if the node cannot measure its apiserver.
     pub cpu: Option<Cpu>,
 
-    // All nodes set the following fields, which are zero in a cluster where nothing has happened.
+    // All nodes set the following fields. In a report, they are zero in a cluster where nothing has happened.
     /// The node has the setting `evict: false`.
     pub holds_evictions: bool,
     /// A report has only the generation, by which the node confirms the order.
@@ -88,6 +88,8 @@ pub struct Record {
     /// Only in a report: the actions that the receiver has not yet answered.
     #[serde(serialize_with = "write_actions", deserialize_with = "read_actions")]
     pub actions: Vec<Action>,
+    /// Only in an update: the age in `pause` rests on a wall clock.
+    pub is_pause_estimate: bool,
 }
 
 /// What each node sends to each control-plane node every few seconds.

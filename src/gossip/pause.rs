@@ -1,8 +1,18 @@
 //! An operator's order to reset no connections for a while, as one node knows it.
 //!
-//! Control-plane nodes sign the newest order that they know, with its age, so no clocks need agree.
-//! The higher generation wins, and `resume` is an order of zero seconds. No pause outlasts
-//! [`MAX_PAUSE`], so an order of that age has nothing left to overrule, and is forgotten.
+//! Control-plane nodes sign the newest order that they know, with its age. The higher generation wins,
+//! and `resume` is an order of zero seconds. A node keeps the newest order for good, so that it recognises
+//! an older one, for example from a machine that was reverted to a snapshot.
+//!
+//! No node's date affects an order that another node knows:
+//!
+//! - **An age is measured** by clocks that only run while an agent does. Such an age can be too low, and
+//!   never too high. So the highest one is right.
+//! - **A restarted agent estimates** the age with its wall clock, until a control-plane node tells it a
+//!   measured one. Only a node that has not heard of the order takes over an estimate.
+//! - **A generation counts seconds:** it is that of the previous order, plus its measured age. So of two
+//!   orders on both sides of a partition, the later one wins. Before the first order, nodes have the
+//!   generation 0, whose age begins with the first agent.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -11,6 +21,10 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 pub(crate) const MAX_PAUSE: Duration = Duration::from_hours(24);
+/// Generations above this one only count orders, so that no age and no worker's report uses them up.
+const LAST_TIMED_GENERATION: u32 = u32::MAX - (1 << 24);
+/// Ages are rounded down on each hop, so those of two nodes differ by this much without being news.
+const AGE_TOLERANCE_S: u32 = 1;
 
 /// An order in gossip and on disk. The generation 0 means that there is none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,65 +40,125 @@ impl PauseOrder {
         (self.generation, Reverse(self.lasts_s))
     }
 
-    fn is_current(self) -> bool {
-        self.generation > 0 && u64::from(self.age_s) < MAX_PAUSE.as_secs()
+    /// The rest of the pause; zero if it has ended.
+    pub(crate) fn left(self) -> Duration {
+        let lasts = Duration::from_secs(self.lasts_s.into()).min(MAX_PAUSE);
+        lasts.saturating_sub(Duration::from_secs(self.age_s.into()))
+    }
+
+    fn with_age(self, age_s: u32) -> PauseOrder {
+        PauseOrder { age_s, ..self }
     }
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Pause {
-    /// The order as it was at that time.
-    known: Option<(Instant, PauseOrder)>,
-    /// The order's age follows from this machine's wall clock, which may have jumped.
-    is_restored: bool,
+    /// The time at which the order had both its ages.
+    at: Instant,
+    /// With its measured age.
+    order: PauseOrder,
+    /// Never below the measured age.
+    estimated_age_s: Option<u32>,
+}
+
+impl Default for Pause {
+    fn default() -> Pause {
+        Pause {
+            at: Instant::now(),
+            order: PauseOrder::default(),
+            estimated_age_s: None,
+        }
+    }
 }
 
 impl Pause {
-    /// The newest order. Its age is rounded up, so that passing it on never prolongs it.
+    /// The newest order, with the age that this node goes by.
     pub(crate) fn order(&self, now: Instant) -> PauseOrder {
-        let aged = self.known.map(|(at, order)| {
-            let elapsed = u32::try_from((now - at).as_millis().div_ceil(1_000));
-            PauseOrder {
-                age_s: order.age_s.saturating_add(elapsed.unwrap_or(u32::MAX)),
-                ..order
-            }
-        });
-        aged.filter(|order| order.is_current()).unwrap_or_default()
+        match self.estimated_age_s {
+            Some(age_s) if self.is_estimate(now) => self.aged(now, age_s),
+            _ => self.measured(now),
+        }
+    }
+
+    /// The newest order, with the age that it has at least.
+    pub(crate) fn measured(&self, now: Instant) -> PauseOrder {
+        self.aged(now, self.order.age_s)
+    }
+
+    /// Whether the age in [`Pause::order`] rests on a wall clock. A measured end needs none.
+    pub(crate) fn is_estimate(&self, now: Instant) -> bool {
+        self.estimated_age_s.is_some() && !self.measured(now).left().is_zero()
     }
 
     /// The time that the pause still lasts; [`None`] if there is none.
     pub(crate) fn left(&self, now: Instant) -> Option<Duration> {
-        let (at, order) = self.known?;
-        let lasts = Duration::from_secs(order.lasts_s.into()).min(MAX_PAUSE);
-        let end = at + lasts.saturating_sub(Duration::from_secs(order.age_s.into()));
+        let age_s = self.estimated_age_s.unwrap_or(self.order.age_s);
+        let end = self.at + self.order.with_age(age_s).left();
         (now < end).then(|| end - now)
     }
 
-    /// Gives a new order. The wall clock's `seconds` let it also overrule one that this node has missed.
-    pub(crate) fn give(&mut self, now: Instant, seconds: u32, lasts_s: u32) {
+    /// Gives a new order. It also overrules the generation `reported`, the highest that other nodes have
+    /// named, which matters after all control-plane nodes have lost their state.
+    pub(crate) fn give(&mut self, now: Instant, reported: u32, lasts_s: u32) {
+        let last = self.measured(now);
+        let timed = last.generation.saturating_add(last.age_s).max(reported);
+        let before = timed.min(LAST_TIMED_GENERATION).max(last.generation);
         let order = PauseOrder {
-            generation: self.order(now).generation.saturating_add(1).max(seconds),
+            generation: before.saturating_add(1),
             lasts_s,
             age_s: 0,
         };
-        self.adopt(now, order);
+        self.merge(now, order, None);
     }
 
-    /// Takes over a signed order, unless it is no news. Returns whether it was.
-    pub(crate) fn adopt(&mut self, now: Instant, order: PauseOrder) -> bool {
-        let known = self.order(now).rank();
-        let is_news = order.is_current()
-            && (order.rank() > known || order.rank() == known && self.is_restored);
-        if is_news {
-            (self.known, self.is_restored) = (Some((now, order)), false);
+    /// Takes over a signed order. Returns whether that may have changed when the pause ends.
+    pub(crate) fn adopt(&mut self, now: Instant, order: PauseOrder, is_estimate: bool) -> bool {
+        match is_estimate {
+            true => self.merge(now, order.with_age(0), Some(order.age_s)),
+            false => self.merge(now, order, None),
         }
-        is_news
     }
 
-    /// Like [`Pause::adopt`], for the order that an earlier process has saved.
-    pub(crate) fn restore(&mut self, now: Instant, order: PauseOrder) -> bool {
-        let is_news = self.adopt(now, order);
-        self.is_restored |= is_news;
-        is_news
+    /// Takes over the order that an earlier process has saved, `downtime_s` ago by the wall clock.
+    pub(crate) fn restore(&mut self, now: Instant, order: PauseOrder, downtime_s: u32) {
+        self.merge(now, order, Some(order.age_s.saturating_add(downtime_s)));
+    }
+
+    fn merge(&mut self, now: Instant, mut order: PauseOrder, estimated_age_s: Option<u32>) -> bool {
+        // Nothing could overrule this generation. Stored orders have it if a date was beyond 2106.
+        if order.generation == u32::MAX {
+            order.generation = LAST_TIMED_GENERATION;
+        }
+        let own = self.measured(now);
+        if order.rank() != own.rank() {
+            let is_newer = order.rank() > own.rank();
+            if is_newer {
+                *self = Pause {
+                    at: now,
+                    order,
+                    estimated_age_s,
+                };
+            }
+            return is_newer;
+        }
+
+        let is_confirmed = self.estimated_age_s.is_some() && estimated_age_s.is_none();
+        if !is_confirmed && order.age_s <= own.age_s.saturating_add(AGE_TOLERANCE_S) {
+            return false;
+        }
+        let age_s = order.age_s.max(own.age_s);
+        let keeps_estimate = self.is_estimate(now) && !is_confirmed;
+        *self = Pause {
+            at: now,
+            order: own.with_age(age_s),
+            estimated_age_s: keeps_estimate.then(|| self.order(now).age_s.max(age_s)),
+        };
+        !own.left().is_zero()
+    }
+
+    /// Rounds down, or nodes that take over each other's ages would raise them with every exchange.
+    fn aged(&self, now: Instant, age_s: u32) -> PauseOrder {
+        let elapsed = u32::try_from((now - self.at).as_secs()).unwrap_or(u32::MAX);
+        self.order.with_age(age_s.saturating_add(elapsed))
     }
 }

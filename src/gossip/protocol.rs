@@ -522,7 +522,7 @@ impl GossipProtocol {
         let update = message::decode::<Update>(&opened.plaintext)
             .filter(|update| update.record.is_valid())
             .ok_or(DropReason::Malformed)?;
-        let order = update.record.pause;
+        let (order, is_estimate) = (update.record.pause, update.record.is_pause_estimate);
         if let Some(nonce) = update.nonce {
             let contact = self
                 .contacts
@@ -536,18 +536,23 @@ impl GossipProtocol {
         } else {
             return Ok(());
         }
-        if self.pause.send_if_modified(|pause| pause.adopt(now, order)) {
+        if self
+            .pause
+            .send_if_modified(|pause| pause.adopt(now, order, is_estimate))
+        {
             self.follow_pause(now);
         }
         Ok(())
     }
 
     fn update(&self, now: Instant) -> Update {
+        let pause = *self.pause.borrow();
         Update {
             serial: self.serial,
             cluster_size: self.live_nodes,
             record: Record {
-                pause: self.pause.borrow().order(now),
+                pause: pause.order(now),
+                is_pause_estimate: pause.is_estimate(now),
                 ..self.own.clone()
             },
             ..Update::default()

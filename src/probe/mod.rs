@@ -77,6 +77,8 @@ struct State {
     /// rustls limits a chain to 64 KiB.
     certificates: BTreeMap<Endpoint, Chain>,
     refusals: Refusals,
+    /// A chain has passed the verification by `trust`.
+    has_verified: bool,
 }
 
 struct Connection {
@@ -99,6 +101,7 @@ impl TlsProber {
             trust: Arc::new(trust),
             certificates: BTreeMap::new(),
             refusals: Refusals::default(),
+            has_verified: false,
         };
         TlsProber {
             net,
@@ -119,6 +122,7 @@ impl TlsProber {
         let mut state = self.state.lock();
         state.trust = Arc::new(trust);
         state.refusals = Refusals::default();
+        state.has_verified = false;
     }
 
     /// Performs the TLS handshake, offering `protocols` by ALPN, and verifies the server.
@@ -148,10 +152,9 @@ impl TlsProber {
         // A foreign chain rejects the endpoint even if the handshake has failed after it.
         let certificate = self.verify(&chain, request, trust).await?;
         let stream = stream?;
-        self.state
-            .lock()
-            .certificates
-            .insert(request.endpoint, chain);
+        let mut state = self.state.lock();
+        state.certificates.insert(request.endpoint, chain);
+        state.has_verified |= std::ptr::eq(trust, &*state.trust);
         Ok((stream, certificate))
     }
 
@@ -304,5 +307,9 @@ impl Prober for TlsProber {
 
     fn ca_fingerprints(&self) -> BTreeSet<String> {
         self.state.lock().trust.ca_fingerprints()
+    }
+
+    fn has_verified(&self) -> bool {
+        self.state.lock().has_verified
     }
 }

@@ -32,6 +32,8 @@ const HELD_ADDRESS_GRACE: Duration = Duration::from_mins(1);
 const FIRST_FIGURES_TIME: Duration = Duration::from_secs(40);
 /// The beginning of each reason that names addresses outside `allow-cidrs`.
 pub(crate) const EXCLUSION: &str = "allow-cidrs excludes";
+/// The beginning of the reason why the root service withholds the probe token.
+pub(crate) const WITHHELD_TOKEN: &str = "the agent does not get the probe token";
 
 /// How well a node is protected, from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -259,7 +261,11 @@ pub(crate) enum LastPathCheck {
 pub(crate) fn judge(mut facts: Facts<'_>) -> Verdict {
     let mut findings = std::mem::take(&mut facts.findings);
     if !blame_allowlist(&facts, &mut findings) {
-        findings.extend(judge_apiservers(facts.endpoints));
+        // No new token would help then.
+        let is_token_withheld = findings
+            .iter()
+            .any(|finding| finding.reason.starts_with(WITHHELD_TOKEN));
+        findings.extend(judge_apiservers(facts.endpoints, is_token_withheld));
     }
     findings.extend(facts.paths.findings());
     if let Some(endpoint) = facts.endpoints.iter().find(|endpoint| endpoint.lacks_http2) {
@@ -599,7 +605,7 @@ fn blame_allowlist(facts: &Facts<'_>, findings: &mut Vec<Finding>) -> bool {
 
 /// Reports if no apiserver is ready, or if readiness is unknown. A single failed apiserver is not
 /// reported, because failover handles it.
-fn judge_apiservers(endpoints: &[Explanation]) -> Option<Finding> {
+fn judge_apiservers(endpoints: &[Explanation], is_token_withheld: bool) -> Option<Finding> {
     const REMEDY: &str = "check the apiservers and the network";
     let mut apiservers: Vec<&Explanation> = endpoints.iter().collect();
     apiservers.retain(|endpoint| !is_load_balancer(&endpoint.sources));
@@ -624,6 +630,9 @@ fn judge_apiservers(endpoints: &[Explanation]) -> Option<Finding> {
             format!("no apiserver is ready ({example})"),
             REMEDY,
         ));
+    }
+    if is_token_withheld {
+        return None;
     }
     // A starting apiserver refuses probes too. While another one is ready, it gets no clients.
     let has_ready = apiservers

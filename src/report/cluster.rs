@@ -12,7 +12,8 @@ use crate::engine::event::HealthState;
 use crate::protection::verdict::CONFIRMATION_TIME;
 use crate::report::admin::StatusOptions;
 use crate::report::output::{Failure, Span, Text, Tone, WIDTH, print_error, print_json};
-use crate::report::table::{duration, load_and_spare, seconds, state, table};
+use crate::report::table::{duration, load_and_spare, state, table};
+use crate::support::duration::seconds;
 
 /// Maximum height of the report: a 24-line terminal, minus one line for the shell prompt.
 const MAX_LINES: usize = 23;

@@ -7,7 +7,8 @@ use jiff::tz::TimeZone;
 use crate::admin::events::{ClusterEvent, RETENTION};
 use crate::report::admin::StatusOptions;
 use crate::report::output::{Failure, Text, print_json};
-use crate::report::table::{duration, seconds};
+use crate::report::table::duration;
+use crate::support::duration::seconds;
 
 /// The column at which an event's text begins, after its time.
 const INDENT: usize = 10;

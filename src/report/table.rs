@@ -1,8 +1,5 @@
 //! Aligned columns that fit the width of a terminal, and the formats of their cells.
 
-use jiff::SpanRelativeTo;
-use jiff::fmt::friendly::SpanParser;
-
 use crate::engine::event::HealthState;
 use crate::engine::explain::Cores;
 use crate::report::output::{Span, Text, Tone, WIDTH, printable};
@@ -102,35 +99,9 @@ pub(crate) fn first_names(nodes: &[String]) -> String {
     }
 }
 
-/// Parses a duration of whole seconds, such as `90s` or `1h30m`.
-pub(crate) fn seconds(text: &str) -> Result<u32, &'static str> {
-    let span = SpanParser::new().parse_span(text);
-    match span.and_then(|span| span.to_duration(SpanRelativeTo::days_are_24_hours())) {
-        Ok(duration) if duration.is_negative() => Err("write a duration without a minus or `ago`"),
-        Ok(duration) if duration.subsec_nanos() > 0 => Err("write whole seconds"),
-        Ok(duration) => u32::try_from(duration.as_secs()).or(Err("the duration is too long")),
-        Err(_) => Err("write numbers with the units d, h, m and s, such as 1h30m"),
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use super::{milliseconds, seconds, table};
-
-    #[test]
-    fn a_duration_can_have_days_but_no_sign_and_no_fraction() {
-        for (text, expected) in [
-            ("1h30m", Some(5_400)),
-            ("1d", Some(86_400)),
-            ("2d1s", Some(172_801)),
-            ("-1h", None),
-            ("1.5s", None),
-            ("1 month", None),
-            ("99999d", None),
-        ] {
-            assert_eq!(seconds(text).ok(), expected, "{text}");
-        }
-    }
+    use super::{milliseconds, table};
 
     #[test]
     fn columns_are_aligned_and_control_characters_replaced() {

@@ -2,7 +2,8 @@
 //! as long as it lasts.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -12,7 +13,7 @@ use tracing::{error, info, warn};
 use crate::admin::status::PodStatus;
 use crate::agent::reporting::root_problems::{Counts, PathCheck, RootReport};
 use crate::protection::verdict::{Finding, Level};
-use crate::support::text::printable;
+use crate::support::text::{list, printable};
 use crate::world::real::build_id;
 
 /// Limits the length of a finding's reason, because an error may quote a long server response.
@@ -30,6 +31,7 @@ pub(super) enum Topic {
     Rbac,
     Secret,
     Repair,
+    ProbeToken,
     Endpoint,
     Excluded,
     KubeProxy,
@@ -38,6 +40,37 @@ pub(super) enum Topic {
     ControlPlane,
     Connections,
     Pods,
+    Misrouted,
+}
+
+/// The failed apiservers to which this node's kube-proxy sends pods, although the Service no longer lists them.
+#[derive(Clone, Default)]
+pub(super) struct Misrouted {
+    pub(super) addresses: BTreeSet<SocketAddr>,
+    pub(super) unsteered_pod: Option<String>,
+}
+
+impl Misrouted {
+    const REMEDY: &str =
+        "restart kube-proxy, or the CNI's agent that replaces it, as after each restore of etcd";
+
+    fn warning(&self) -> Option<Finding> {
+        let reason = format!(
+            "on this node, the Service `kubernetes` still leads to {}, which it no longer lists, so pods depend on their steering",
+            list(&self.addresses)
+        );
+        (!self.addresses.is_empty()).then(|| Finding::warning(reason, Misrouted::REMEDY))
+    }
+
+    /// Why the path of pods does not work, if it does not.
+    pub(super) fn failure(&self) -> Option<Finding> {
+        let reason = format!(
+            "some pods cannot be steered, such as {}, so the Service `kubernetes` sends them to {}, which has failed",
+            self.unsteered_pod.as_ref()?,
+            self.addresses.first()?
+        );
+        Some(Finding::unprotected(reason, Misrouted::REMEDY))
+    }
 }
 
 #[derive(Default)]
@@ -47,6 +80,7 @@ pub(super) struct Problems {
     counts: Cell<Counts>,
     pods: RefCell<Option<PodStatus>>,
     steering_ends: Cell<Option<Duration>>,
+    misrouted: RefCell<Misrouted>,
     report: watch::Sender<RootReport>,
     reconcile_ended: Notify,
 }
@@ -84,6 +118,18 @@ impl Problems {
             }
             findings.insert(topic, finding);
         }
+    }
+
+    pub(super) fn set_misrouted(&self, misrouted: Misrouted) {
+        let warning = misrouted
+            .warning()
+            .map_or(Ok(()), |finding| Err(finding.into()));
+        self.update(Topic::Misrouted, &warning);
+        self.misrouted.replace(misrouted);
+    }
+
+    pub(super) fn misrouted(&self) -> Misrouted {
+        self.misrouted.borrow().clone()
     }
 
     pub(super) fn set_counts(&self, counts: Counts) {
@@ -134,7 +180,7 @@ impl Problems {
             counts: self.counts.get(),
             pods: self.pods.borrow().clone(),
             steering_ends: self.steering_ends.get(),
-            version: Some(env!("CARGO_PKG_VERSION").to_owned()),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
             build: build_id().map(str::to_owned),
         };
         // Send only changes, so that the agent is not woken after every reconcile.

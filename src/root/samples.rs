@@ -10,6 +10,7 @@ use super::keys::secret::{SealingKey, Shared};
 use super::node::state::{AgentCredentials, ApiAccess, Enrolment};
 use crate::admin::Status;
 use crate::admin::cluster::{ClusterView, FindingKind};
+use crate::admin::events::ClusterEvent;
 use crate::admin::status::{PeerStatus, RedirectState};
 use crate::agent::process::root_link::{AgentReport, Request};
 use crate::config::{LogFormat, Settings};
@@ -189,4 +190,5 @@ fn the_status_of_a_release_is_read_and_scripts_keep_its_fields() {
     round_trip::<Status>("output/status.json");
     round_trip::<ClusterView>("output/status-cluster.json");
     round_trip::<Vec<PeerStatus>>("output/peers.json");
+    round_trip::<Vec<ClusterEvent>>("output/events.json");
 }

@@ -26,17 +26,6 @@ pub fn decode(file: &[u8]) -> Result<Cow<'_, str>, NotText> {
     })
 }
 
-/// The line of a mistake in the YAML `text`. For a tab in the indentation, the parser names the value before it.
-pub(crate) fn yaml_error_line(text: &str, error: &serde_saphyr::Error) -> u64 {
-    let line = error.location().map_or(1, |at| at.line().max(1));
-    let is_tab = matches!(error, serde_saphyr::Error::ExternalMessage { msg, .. } if msg.ends_with("found a tab"));
-    let has_tab = |(number, text): &(u64, &str)| {
-        *number >= line && text.trim_start_matches(' ').starts_with('\t')
-    };
-    let with_tab = (1..).zip(text.lines()).find(has_tab).filter(|_| is_tab);
-    with_tab.map_or(line, |(number, _)| number)
-}
-
 /// A path as one argument of a command that an operator can paste into a shell.
 pub(crate) fn shell_word(path: &Path) -> String {
     let mut word = path.to_string_lossy().replace('\0', "");

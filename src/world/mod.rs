@@ -119,11 +119,17 @@ pub trait Datagram: Send + Sync {
     /// There is no route.
     fn source_address_for(&self, to: SocketAddr) -> io::Result<IpAddr>;
 
-    /// Whether `ip` is known to be a local address. The default implementation misses secondary addresses, so
-    /// it suits only simulated machines.
-    fn is_own_address(&self, ip: IpAddr) -> bool {
-        let source = self.source_address_for(SocketAddr::new(ip, 9));
-        ip.is_loopback() || source.is_ok_and(|source| source == ip)
+    /// Whether `ip` is a local address. The default implementation misses secondary addresses, so it suits
+    /// only simulated machines.
+    ///
+    /// # Errors
+    /// This process lacks a resource to find that out.
+    fn is_own_address(&self, ip: IpAddr) -> io::Result<bool> {
+        match self.source_address_for(SocketAddr::new(ip, 9)) {
+            _ if ip.is_loopback() => Ok(true),
+            Err(error) if shortage::is_shortage(&error) => Err(error),
+            source => Ok(source.is_ok_and(|source| source == ip)),
+        }
     }
 }
 
@@ -315,6 +321,11 @@ pub trait Prober: Send + Sync {
     /// The SHA-256 fingerprints of the trusted CA certificates; empty if no CA is configured.
     fn ca_fingerprints(&self) -> BTreeSet<String> {
         BTreeSet::new()
+    }
+
+    /// Whether any endpoint has passed the verification with the current CA.
+    fn has_verified(&self) -> bool {
+        true
     }
 }
 

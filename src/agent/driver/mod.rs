@@ -171,7 +171,10 @@ impl Driver {
                 self.configure_endpoints();
                 if !self.config.has_trust_of(&old) {
                     let ca = self.world.prober.ca_fingerprints();
-                    self.learnt.send_modify(|learnt| learnt.ca = ca);
+                    self.learnt.send_modify(|learnt| {
+                        learnt.ca = ca;
+                        learnt.proof.of_ca = false;
+                    });
                     self.dispatch(Event::TrustChanged);
                 }
             }
@@ -231,8 +234,10 @@ impl Driver {
         // Save the control-plane nodes' gossip addresses for the next start. If no such node
         // answers now, keep the old list.
         if !news.records.is_empty() {
-            self.learnt
-                .send_modify(|learnt| learnt.peers = news.addresses);
+            self.learnt.send_modify(|learnt| {
+                learnt.peers = news.addresses;
+                learnt.proof.of_name = true;
+            });
         }
         self.dispatch(Event::Records(news.records));
     }
@@ -334,6 +339,9 @@ impl Driver {
                 self.counters.count_probe(*endpoint);
             }
             _ => {}
+        }
+        if !self.learnt.borrow().proof.of_ca && self.world.prober.has_verified() {
+            self.learnt.send_modify(|learnt| learnt.proof.of_ca = true);
         }
         for effect in self.engine.handle(self.world.clock.now(), event) {
             self.carry_out(effect);

@@ -31,12 +31,12 @@ impl BoundListener {
 
     /// Whether a dial to `to` arrives here. A wildcard listener accepts at every address of this
     /// machine.
-    fn accepts(&self, to: SocketAddr, datagram: &dyn Datagram) -> bool {
+    fn accepts(&self, to: SocketAddr, datagram: &dyn Datagram) -> std::io::Result<bool> {
         let (to, ip) = (dialable(to), dialable(to).ip());
         let family = self.dual_stack || self.addr.is_ipv4() == ip.is_ipv4();
-        self.addr.port() == to.port()
+        Ok(self.addr.port() == to.port()
             && (self.addr.ip() == ip
-                || (self.is_wildcard() && family && datagram.is_own_address(ip)))
+                || (self.is_wildcard() && family && datagram.is_own_address(ip)?)))
     }
 }
 
@@ -76,9 +76,11 @@ impl OwnListeners {
             .filter(|bound| !bound.is_wildcard())
             .map(|bound| Endpoint::from(bound.addr));
         let leads_here = |endpoint: &Endpoint| {
+            // Without an answer, the last one holds.
+            let was_own = self.endpoints.iter().any(|own| own.contains(endpoint));
             self.bound
                 .iter()
-                .any(|bound| bound.accepts(endpoint.addr(), datagram))
+                .any(|bound| bound.accepts(endpoint.addr(), datagram).unwrap_or(was_own))
         };
         let before = self.endpoints.iter().flatten().copied();
         let now: BTreeSet<Endpoint> = specific
@@ -102,6 +104,7 @@ mod tests {
     use crate::world::{BoxFuture, DatagramSocket};
 
     /// A fake machine with these IP addresses. The first is its source address for remote hosts.
+    /// Without any, it has no file descriptor left.
     struct Machine(Mutex<Vec<IpAddr>>);
 
     impl Datagram for Machine {
@@ -111,6 +114,9 @@ mod tests {
 
         fn source_address_for(&self, to: SocketAddr) -> io::Result<IpAddr> {
             let own = self.0.lock().expect("whole");
+            if own.is_empty() {
+                return Err(io::Error::from_raw_os_error(libc::EMFILE));
+            }
             own.iter()
                 .find(|ip| **ip == to.ip())
                 .or(own.first())
@@ -164,7 +170,7 @@ mod tests {
         for (listener, dual_stack, to, reached) in cases {
             let found =
                 bound(listener, dual_stack).accepts(to.parse().expect("an address"), &machine);
-            assert_eq!(found, reached, "{to} at {listener}");
+            assert_eq!(found.unwrap(), reached, "{to} at {listener}");
         }
     }
 
@@ -200,5 +206,16 @@ mod tests {
             own.update([], &machine),
             Some([endpoint("10.0.0.1:7000")].into())
         );
+    }
+
+    #[test]
+    fn a_failed_look_up_changes_no_endpoint() {
+        let mut own = OwnListeners::new(vec![bound("0.0.0.0:7445", false)]);
+        let both = [endpoint("10.0.0.1:7445"), endpoint("10.0.0.2:7445")];
+        assert_eq!(
+            own.update(both, &machine(&["10.0.0.1"])),
+            Some([both[0]].into())
+        );
+        assert_eq!(own.update(both, &machine(&[])), None);
     }
 }

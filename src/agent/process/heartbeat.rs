@@ -19,7 +19,6 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 use tracing::{info, warn};
 
-use crate::admin::Backend as _;
 use crate::admin::status::RedirectStatus;
 use crate::agent::shared::SharedState;
 use crate::agent::state::files;
@@ -166,10 +165,12 @@ impl Heartbeat {
         let (now, before) = (shared.world.clock.now(), schedule.state());
         let routing = shared.routing.borrow().clone();
         let is_stopping = self.state.lock().is_stopping;
+        // Without an answer, the last one holds.
+        let is_local = shared.world.datagram.is_own_address(redirect.address.ip());
         let situation = Situation {
             is_stopping,
             has_listener: redirect.listener.is_some_and(|addr| self.listens_at(addr)),
-            is_local: shared.has_address(redirect.address.ip()),
+            is_local: is_local.unwrap_or(before == RedirectState::Local),
             routing: &routing,
             usage: shared.proxy.usage(),
         };

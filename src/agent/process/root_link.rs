@@ -12,7 +12,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::task::{JoinSet, yield_now};
-use tokio::time::{Instant, sleep_until, timeout, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tracing::warn;
 
 use crate::admin::Backend as _;
@@ -22,13 +22,15 @@ use crate::config::HostPort;
 use crate::engine::event::{CpuSample, PodOrders};
 use crate::gossip::ActionKind;
 use crate::protection::verdict::{Finding, Level};
-use crate::world::ANSWER_TIMEOUT;
 use crate::world::real::{Link, uptime};
+use crate::world::{ANSWER_TIMEOUT, Store as _};
 
 const MAX_CONNECTIONS: usize = 16;
 const MAX_REQUEST_BYTES: usize = 1 << 20;
 /// The pause before the agent tries again to create its socket. A reload ends it early.
 const LISTEN_RETRY_DELAY: Duration = Duration::from_secs(5);
+/// Keeps the agent from spinning while it lacks a file descriptor for a new connection.
+const ACCEPT_ERROR_PAUSE: Duration = Duration::from_millis(100);
 /// How often an unused socket is created anew. This bounds how long a deleted socket file cuts off
 /// the root service.
 const SOCKET_RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
@@ -41,7 +43,6 @@ const ORDER_REPEAT_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) enum Request {
     Status,
     Report(Box<RootReport>),
-    /// Sent only to an agent that [takes them](AgentReport::takes_cpu_samples).
     CpuSample(CpuSample),
     /// Zero seconds end a pause. The answer is a `Result` with the order's generation, or the reason for a refusal.
     Pause {
@@ -59,7 +60,6 @@ pub(crate) struct AgentReport {
     pub(crate) orders: PodOrders,
     /// An apiserver has answered its last probe with 401 or 403.
     pub(crate) is_probe_refused: bool,
-    pub(crate) takes_cpu_samples: bool,
     /// The [`uptime`] until which no working connection may be reset.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) paused_until: Option<Duration>,
@@ -112,16 +112,28 @@ async fn listen(
         let renewal = Instant::now() + SOCKET_RENEWAL_INTERVAL;
         tokio::select! {
             accepted = listener.accept(), if connections.len() < MAX_CONNECTIONS => {
-                if let Ok(link) = Link::new(accepted?.0, &users, MAX_REQUEST_BYTES) {
+                // Keep the listener, because a new one may be impossible to create.
+                let Ok((stream, _)) = accepted else {
+                    sleep(ACCEPT_ERROR_PAUSE).await;
+                    continue;
+                };
+                if let Ok(link) = Link::new(stream, &users, MAX_REQUEST_BYTES) {
                     connections.spawn(serve(link, shared.clone(), orders.clone()));
                 }
                 yield_now().await;
             }
             Some(_) = connections.join_next() => {}
             // Recreate the socket while nothing is connected, in case its file was deleted.
-            () = sleep_until(renewal), if connections.is_empty() => {
-                listener = Link::listen(&state_dir).await?;
-            }
+            () = sleep_until(renewal), if connections.is_empty() => match Link::listen(&state_dir).await {
+                Ok(renewed) => listener = renewed,
+                // The old socket works as long as its file exists, also on a read-only disk.
+                Err(error) => {
+                    let file = shared.store.access(&Link::path(&state_dir)).await;
+                    if file.is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
+                        return Err(error);
+                    }
+                }
+            },
         }
     }
 }
@@ -164,7 +176,6 @@ async fn exchange_reports(
             sent: uptime(),
             orders: orders.borrow_and_update().clone(),
             is_probe_refused: *refusals.borrow_and_update(),
-            takes_cpu_samples: true,
             paused_until: paused_for.and_then(|left| Some(uptime()? + left)),
         };
         link.send(&own).await?;

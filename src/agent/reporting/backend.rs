@@ -202,7 +202,7 @@ impl admin::Backend for SharedState {
     }
 
     fn has_address(&self, ip: IpAddr) -> bool {
-        self.world.datagram.is_own_address(ip)
+        matches!(self.world.datagram.is_own_address(ip), Ok(true))
     }
 }
 

@@ -25,9 +25,8 @@ pub(crate) struct RootReport {
     /// The machine's [`uptime`] at which the first of the steered pods' rules expires.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) steering_ends: Option<Duration>,
-    /// The root service's version. The first release does not tell it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) version: Option<String>,
+    /// The root service's version.
+    pub(crate) version: String,
     /// Its [`build_id`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) build: Option<String>,
@@ -112,12 +111,11 @@ impl RootReport {
 
     /// A root service of another build may not understand the agent's orders.
     pub(crate) fn check_build(&self) -> Option<Finding> {
-        let (own, other) = (env!("CARGO_PKG_VERSION"), self.version.as_deref());
+        let (own, other) = (env!("CARGO_PKG_VERSION"), &self.version);
         let builds = build_id().zip(self.build.as_deref());
         let reason = if *self == RootReport::default() {
             return None;
-        } else if other != Some(own) {
-            let other = other.unwrap_or("older");
+        } else if other != own {
             format!("the agent is version {own}, but the root service is {other}")
         } else if builds.is_some_and(|(own, other)| own != other) {
             format!("the agent and the root service are different builds of version {own}")
@@ -177,25 +175,15 @@ mod tests {
 
     #[test]
     fn a_root_service_of_another_version_is_named() {
-        let finding = |version: Option<&str>| {
+        let finding = |version: &str| {
             let report = RootReport {
-                version: version.map(str::to_owned),
-                pods: Some(PodStatus::default()),
+                version: version.to_owned(),
                 ..RootReport::default()
             };
             report.check_build().map(|finding| finding.reason)
         };
-        assert!(
-            finding(None)
-                .unwrap()
-                .ends_with("the root service is older")
-        );
-        assert!(
-            finding(Some("9.9"))
-                .unwrap()
-                .ends_with("the root service is 9.9")
-        );
-        assert_eq!(finding(Some(env!("CARGO_PKG_VERSION"))), None);
+        assert!(finding("9.9").unwrap().ends_with("the root service is 9.9"));
+        assert_eq!(finding(env!("CARGO_PKG_VERSION")), None);
         assert_eq!(RootReport::default().check_build(), None);
     }
 
@@ -203,7 +191,7 @@ mod tests {
     fn a_root_service_of_another_build_is_named() {
         for (build, differs) in [(Some("0123"), true), (build_id(), false), (None, false)] {
             let report = RootReport {
-                version: Some(env!("CARGO_PKG_VERSION").to_owned()),
+                version: env!("CARGO_PKG_VERSION").to_owned(),
                 build: build.map(str::to_owned),
                 ..RootReport::default()
             };

@@ -3,6 +3,9 @@
 //!
 //! The file is neither encrypted nor signed, so that it is usable without a keyring. That is safe:
 //! the addresses are not secret, and an apiserver's certificate is verified before use.
+//!
+//! A file with another CA or `cluster` may be left over from another cluster, or the configuration may be
+//! wrong. So the file stays until the configuration has [proved](Proof) right.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -43,14 +46,36 @@ pub(crate) struct Learnt {
     /// Why the file is neither used nor replaced.
     #[serde(skip)]
     pub(crate) problem: Option<Finding>,
+    #[serde(skip)]
+    pub(crate) proof: Proof,
+}
+
+/// What has shown that the configuration fits a running cluster.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(crate) struct Proof {
+    /// The CA has verified an endpoint.
+    pub(crate) of_ca: bool,
+    /// A control-plane node has answered under the cluster's name, or gossip is off.
+    pub(crate) of_name: bool,
 }
 
 impl Learnt {
-    /// Whether the cluster names are equal and the CAs match. To allow CA rotation, the CAs need to
-    /// share only one certificate. An unknown CA matches any other.
-    fn is_of_same_cluster(&self, other: &Learnt) -> bool {
-        let is_unknown = self.ca.is_empty() || other.ca.is_empty();
-        self.cluster == other.cluster && (is_unknown || !self.ca.is_disjoint(&other.ca))
+    /// To allow CA rotation, the CAs need to share only one certificate. An unknown CA matches any other.
+    fn has_ca_of(&self, other: &Learnt) -> bool {
+        self.ca.is_empty() || other.ca.is_empty() || !self.ca.is_disjoint(&other.ca)
+    }
+
+    fn should_replace(&self, file: &Learnt) -> bool {
+        let may_replace = if self.has_ca_of(file) {
+            self.cluster == file.cluster || self.proof.of_name
+        } else {
+            self.proof.of_ca
+        };
+        let content = Learnt {
+            proof: file.proof,
+            ..self.clone()
+        };
+        (may_replace || file.is_empty()) && content != *file && !self.is_empty()
     }
 
     fn is_empty(&self) -> bool {
@@ -93,7 +118,15 @@ pub(crate) async fn follow(
             Learnt::default()
         }
     };
-    if learnt.borrow().is_of_same_cluster(&written) {
+    // Until it is clear whether the file counts, the engine trusts no list.
+    let mut changes = learnt.subscribe();
+    let is_clear = |now: &Learnt| now.has_ca_of(&written) || now.proof.of_ca;
+    if !is_clear(&learnt.borrow()) {
+        info!(path = %path.display(), "the learnt addresses have another CA, and stay until the configured one has verified an apiserver");
+    }
+    let is_own =
+        |now: watch::Ref<'_, Learnt>| now.has_ca_of(&written) && now.cluster == written.cluster;
+    if changes.wait_for(is_clear).await.is_ok_and(is_own) {
         learnt.send_modify(|current| {
             current.apiservers.extend(&written.apiservers);
             current.peers.extend(&written.peers);
@@ -110,11 +143,8 @@ pub(crate) async fn follow(
         restore(Learnt::default()).await;
     }
 
-    let mut changes = learnt.subscribe();
     loop {
-        // Never overwrite the file with empty lists: if a misconfigured CA or cluster name made the
-        // agent ignore the file, its addresses are needed again once that is fixed.
-        let is_news = |now: &Learnt| *now != written && !now.is_empty();
+        let is_news = |now: &Learnt| now.should_replace(&written);
         let Ok(latest) = changes.wait_for(is_news).await.map(|latest| latest.clone()) else {
             return;
         };
@@ -225,15 +255,79 @@ mod tests {
         assert!(file.contains("10.0.0.1") && file.contains("10.0.0.7"));
     }
 
+    /// Starts from the sample with a baseline, and applies `wrong` to the configuration. Like the engine, takes
+    /// a forged list for the baseline if none is restored. A minute later, applies `then`.
+    ///
+    /// Returns whether the file was the same after each step, and whether its baseline was restored.
+    async fn with_mistake(
+        wrong: fn(&mut Learnt),
+        then: fn(&mut Learnt, &Learnt),
+    ) -> ([bool; 2], bool) {
+        let file = lab::samples::texts(LEARNT).pop().unwrap().into_bytes();
+        let saved: Learnt = serde_json::from_slice(&file).unwrap();
+        let disk = Arc::new(Disk::default());
+        disk.put(LEARNT, file.clone());
+        let learnt = watch::Sender::new(Learnt {
+            cluster: saved.cluster.clone(),
+            ca: saved.ca.clone(),
+            ..Learnt::default()
+        });
+        learnt.send_modify(wrong);
+        let (news, mut is_restored) = (learnt.clone(), false);
+        let restore = async |found: Learnt| {
+            is_restored = found.baseline.is_some();
+            let forged = [SocketAddr::from(([10, 0, 0, 7], 6443)).into()].into();
+            news.send_modify(|learnt| learnt.baseline = found.baseline.or(Some(forged)));
+        };
+        let steps = async {
+            tokio::time::sleep(Duration::from_mins(1)).await;
+            let first = disk.file(LEARNT).unwrap() == file;
+            news.send_modify(|learnt| then(learnt, &saved));
+            tokio::time::sleep(Duration::from_mins(1)).await;
+            [first, disk.file(LEARNT).unwrap() == file]
+        };
+        let stays = tokio::select! {
+            () = follow(disk.clone(), Path::new("/state").join(LEARNT), learnt, restore) => panic!(),
+            stays = steps => stays,
+        };
+        (stays, is_restored)
+    }
+
+    #[tokio::test(crate = "lab::virtual_time")]
+    async fn a_wrong_ca_or_name_replaces_no_file() {
+        let other_ca = |learnt: &mut Learnt| learnt.ca = ["4567".to_owned()].into();
+        let other_name = |learnt: &mut Learnt| learnt.cluster = "other".to_owned();
+        let corrected = with_mistake(other_ca, |learnt, saved| learnt.ca.clone_from(&saved.ca));
+        assert_eq!(corrected.await, ([true, true], true));
+        let gossip_works = with_mistake(other_ca, |learnt, _| learnt.proof.of_name = true);
+        assert_eq!(gossip_works.await, ([true, true], false));
+        let ca_works = with_mistake(other_name, |learnt, _| learnt.proof.of_ca = true);
+        assert_eq!(ca_works.await, ([true, true], false));
+        let reloaded = with_mistake(|_| {}, |learnt, _| learnt.ca = ["4567".to_owned()].into());
+        assert_eq!(reloaded.await, ([true, true], true));
+
+        let moved = with_mistake(other_ca, |learnt, _| learnt.proof.of_ca = true);
+        assert_eq!(moved.await, ([true, false], false));
+        let renamed = with_mistake(other_name, |learnt, _| learnt.proof.of_name = true);
+        assert_eq!(renamed.await, ([true, false], false));
+    }
+
     #[tokio::test(crate = "lab::virtual_time")]
     async fn the_file_counts_only_with_the_same_ca() {
-        for release in lab::samples::releases() {
-            let file = std::fs::read(release.join(LEARNT)).unwrap();
-            assert_eq!(restored(&file, &["0123"]).await, 2);
-            assert_eq!(restored(&file, &["0123", "4567"]).await, 2, "a rotation");
-            assert_eq!(restored(&file, &[]).await, 2, "the CA cannot be read");
-            assert_eq!(restored(&file, &["4567"]).await, 0);
-            assert_eq!(restored(&file[..40], &["0123"]).await, 0, "damaged");
+        for (saved, text) in lab::samples::round_trip::<Learnt>(LEARNT)
+            .iter()
+            .zip(lab::samples::texts(LEARNT))
+        {
+            let (file, ca) = (
+                text.replace(&saved.cluster, "sample"),
+                saved.ca.first().unwrap(),
+            );
+            let file = file.as_bytes();
+            assert_eq!(restored(file, &[ca]).await, 2);
+            assert_eq!(restored(file, &[ca, "4567"]).await, 2, "a rotation");
+            assert_eq!(restored(file, &[]).await, 2, "the CA cannot be read");
+            assert_eq!(restored(file, &["4567"]).await, 0);
+            assert_eq!(restored(&file[..40], &[ca]).await, 0, "damaged");
         }
     }
 }

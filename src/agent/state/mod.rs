@@ -1,6 +1,6 @@
 //! What the agent keeps on disk for its next start.
 
-pub(super) mod files;
+pub(crate) mod files;
 pub(super) mod learnt;
-pub(super) mod pause;
+pub(crate) mod pause;
 pub(super) mod retrying_store;

@@ -73,7 +73,7 @@ fn released_datagrams_have_the_same_meaning_in_both_directions() {
 
         let report: Report = decode_both_ways(body(0));
         let shortened = crate::gossip::message::encode_short(&report);
-        assert!(shortened.len() < body(0).len() && body(0).starts_with(&shortened));
+        assert!(shortened.len() < encode(&report).len() && body(0).starts_with(&shortened));
         assert_eq!(decode(&shortened).as_ref(), Some(&report));
         let record = report.record;
         assert_eq!(

@@ -1,16 +1,31 @@
 //! An order to pause reaches all nodes, and only control-plane nodes can give it.
 
 use super::*;
-use crate::gossip::{MAX_PAUSE, PauseOrder};
+use crate::gossip::{MAX_PAUSE, Pause, PauseOrder};
 
 const HOUR: u32 = 3_600;
 
 impl Node {
-    /// `clock` is what the node's wall clock says.
-    fn order(&self, clock: u32, seconds: u32) {
+    /// Returns the order's generation.
+    fn order(&self, seconds: u32) -> u32 {
+        self.order_above(0, seconds)
+    }
+
+    fn order_above(&self, reported: u32, seconds: u32) -> u32 {
         self.pause
-            .send_modify(|pause| pause.give(Instant::now(), clock, seconds));
+            .send_modify(|pause| pause.give(Instant::now(), reported, seconds));
         self.gossip.follow_pause();
+        self.pause.borrow().order(Instant::now()).generation
+    }
+
+    fn restore(&self, order: PauseOrder, downtime_s: u32) {
+        self.pause
+            .send_modify(|pause| pause.restore(Instant::now(), order, downtime_s));
+        self.gossip.follow_pause();
+    }
+
+    fn saved(&self) -> PauseOrder {
+        self.pause.borrow().measured(Instant::now())
     }
 
     fn left(&self) -> Option<Duration> {
@@ -19,16 +34,16 @@ impl Node {
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
-async fn all_nodes_pause_confirm_and_resume_although_no_clocks_agree() {
+async fn all_nodes_pause_confirm_and_resume() {
     let lan = Lan::new();
     let (mut control_plane, worker) = lan.cluster().await;
-    control_plane[0].order(1_000_000, HOUR);
+    let generation = control_plane[0].order(HOUR);
     within(secs(1), || worker.left().is_some()).await;
     let is_confirmed = |survey: crate::gossip::Survey<'_>| {
         survey
             .peers
             .iter()
-            .all(|peer| peer.record.pause.generation == 1_000_000)
+            .all(|peer| peer.record.pause.generation == generation)
     };
     within(secs(3), || control_plane[0].gossip.survey(is_confirmed)).await;
 
@@ -38,7 +53,7 @@ async fn all_nodes_pause_confirm_and_resume_although_no_clocks_agree() {
     within(secs(3), || late.left().is_some()).await;
     assert!(late.left().unwrap().abs_diff(worker.left().unwrap()) <= secs(3));
 
-    control_plane[1].order(5, 0);
+    control_plane[1].order(0);
     within(secs(1), || late.left().is_none() && worker.left().is_none()).await;
     assert_eq!(
         control_plane[0].events(),
@@ -47,23 +62,53 @@ async fn all_nodes_pause_confirm_and_resume_although_no_clocks_agree() {
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
-async fn after_a_partition_the_later_order_wins_and_of_equal_ones_the_shorter() {
-    for (clock, expected) in [(101, HOUR), (100, 600), (99, 600)] {
+async fn after_a_partition_the_later_order_wins() {
+    // The lengths of the orders on the larger side, and of the later order on the other.
+    let table: [(&[u32], u32); 3] = [(&[600], HOUR), (&[HOUR, 0, 0], HOUR), (&[HOUR], 600)];
+    for (earlier, later) in table {
         let lan = Lan::new();
         let (control_plane, worker) = lan.cluster().await;
         lan.cut_off(&[3]);
-        control_plane[0].order(100, 600);
-        control_plane[2].order(clock, HOUR);
+        for seconds in earlier {
+            control_plane[0].order(*seconds);
+        }
+        sleep(secs(10)).await;
+        control_plane[2].order(later);
         sleep(secs(60)).await;
         lan.cut_off(&[]);
         sleep(secs(30)).await;
         for node in control_plane.iter().chain([&worker]) {
-            let left = node.left().unwrap();
-            assert!(
-                left.abs_diff(secs(u64::from(expected) - 90)) <= secs(3),
-                "{clock}: {left:?}"
-            );
+            let (left, expected) = (node.left().unwrap(), secs(u64::from(later) - 90));
+            assert!(left.abs_diff(expected) <= secs(3), "{earlier:?}: {left:?}");
         }
+    }
+}
+
+#[tokio::test(crate = "lab::virtual_time")]
+async fn of_two_orders_of_one_generation_the_shorter_wins() {
+    let lan = Lan::new();
+    let (control_plane, worker) = lan.cluster().await;
+    control_plane[0].order_above(1_000, HOUR);
+    control_plane[2].order_above(1_000, 600);
+    sleep(secs(10)).await;
+    for node in control_plane.iter().chain([&worker]) {
+        assert!(node.left().unwrap().abs_diff(secs(590)) <= secs(3));
+    }
+}
+
+#[tokio::test(crate = "lab::virtual_time")]
+async fn no_stored_or_reported_generation_blocks_later_orders() {
+    let lan = Lan::new();
+    let (control_plane, worker) = lan.cluster().await;
+    let last = PauseOrder {
+        generation: u32::MAX,
+        ..PauseOrder::default()
+    };
+    control_plane[0].restore(last, 0);
+    for seconds in [HOUR, 0, 2 * HOUR, 0, HOUR] {
+        sleep(secs(5)).await;
+        control_plane[1].order_above(u32::MAX, seconds);
+        within(secs(1), || worker.left().is_some() == (seconds > 0)).await;
     }
 }
 
@@ -72,18 +117,18 @@ async fn neither_a_worker_nor_an_old_datagram_begins_or_ends_a_pause() {
     let lan = Lan::new();
     let (control_plane, worker) = lan.cluster().await;
     let forger = lan.worker(10, &[1]);
-    forger.order(u32::MAX, HOUR);
+    forger.order_above(u32::MAX, HOUR);
     let mut impostor = lan.settings(11, true);
     impostor.keyring = lan.verify_only_keyring();
     let impostor = lan.start(11, &[1, 9], impostor);
-    impostor.order(u32::MAX, HOUR);
+    impostor.order_above(u32::MAX, HOUR);
     sleep(secs(30)).await;
     assert_eq!((control_plane[0].left(), worker.left()), (None, None));
 
     let mut recordings = Vec::new();
     for seconds in [HOUR, 0, HOUR, 0] {
         let recording = lan.record(async {
-            control_plane[0].order(1, seconds);
+            control_plane[0].order(seconds);
             sleep(secs(10)).await;
         });
         recordings.push(recording.await);
@@ -97,7 +142,7 @@ async fn neither_a_worker_nor_an_old_datagram_begins_or_ends_a_pause() {
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
-async fn a_pause_expires_and_then_leaves_gossip() {
+async fn a_pause_expires_after_a_day_at_the_latest() {
     let lan = Lan::new();
     let (control_plane, worker) = lan.cluster().await;
     let age_s = u32::try_from(MAX_PAUSE.as_secs()).unwrap() - 60;
@@ -108,16 +153,14 @@ async fn a_pause_expires_and_then_leaves_gossip() {
     };
     control_plane[0]
         .pause
-        .send_modify(|pause| _ = pause.adopt(Instant::now(), order));
+        .send_modify(|pause| _ = pause.adopt(Instant::now(), order, false));
     sleep(secs(50)).await;
     assert!(worker.left().is_some());
     sleep(secs(11)).await;
     for node in control_plane.iter().chain([&worker]) {
-        assert_eq!(
-            (node.left(), node.pause.borrow().order(Instant::now())),
-            (None, PauseOrder::default())
-        );
+        assert_eq!(node.left(), None);
     }
+    sleep(secs(2)).await;
     assert_eq!(
         control_plane[1].events().last().unwrap(),
         "the pause has expired"
@@ -125,33 +168,113 @@ async fn a_pause_expires_and_then_leaves_gossip() {
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
-async fn other_nodes_correct_an_age_that_a_wrong_clock_has_given() {
+async fn a_wrong_date_at_a_restart_neither_ends_nor_prolongs_a_pause() {
+    for downtime_s in [0, 2 * HOUR, u32::MAX] {
+        let lan = Lan::new();
+        let (mut control_plane, worker) = lan.cluster().await;
+        control_plane[0].order(HOUR);
+        let saved = control_plane[0].saved();
+        sleep(secs(20)).await;
+        control_plane[0] = lan.control_plane(1, &[2]);
+        control_plane[0].restore(saved, downtime_s);
+        let new = lan.worker(10, &[1]);
+        sleep(secs(20)).await;
+        for node in control_plane.iter().chain([&worker, &new]) {
+            let left = node.left().unwrap();
+            assert!(left.abs_diff(secs(3_560)) <= secs(3), "{left:?}");
+        }
+    }
+}
+
+#[tokio::test(crate = "lab::virtual_time")]
+async fn a_node_with_old_state_revives_no_pause() {
+    for (is_resumed, has_memory) in [(false, false), (false, true), (true, false), (true, true)] {
+        let lan = Lan::new();
+        let (mut control_plane, worker) = lan.cluster().await;
+        control_plane[0].order(2 * HOUR);
+        let snapshot = control_plane[0].saved();
+        if is_resumed {
+            sleep(secs(10)).await;
+            control_plane[1].order(0);
+        }
+        sleep(secs(10)).await;
+        let days_later = PauseOrder {
+            age_s: 72 * HOUR,
+            ..worker.saved()
+        };
+        for node in control_plane.iter().chain([&worker]) {
+            let age = |pause: &mut Pause| _ = pause.adopt(Instant::now(), days_later, false);
+            node.pause.send_modify(age);
+        }
+        sleep(secs(5)).await;
+
+        control_plane[0] = lan.control_plane(1, &[2]);
+        let reverted = &control_plane[0];
+        if has_memory {
+            let adopt = |pause: &mut Pause| _ = pause.adopt(Instant::now(), snapshot, false);
+            reverted.pause.send_modify(adopt);
+        } else {
+            reverted.restore(snapshot, 0);
+        }
+        for _ in 0..100 {
+            sleep(Duration::from_millis(100)).await;
+            assert_eq!((worker.left(), control_plane[1].left()), (None, None));
+        }
+        assert_eq!(reverted.left(), None);
+    }
+}
+
+#[tokio::test(crate = "lab::virtual_time")]
+async fn after_a_restart_of_all_nodes_each_goes_by_its_own_date() {
     let lan = Lan::new();
-    let (control_plane, worker) = lan.cluster().await;
-    control_plane[0].order(7, HOUR);
-    let rebooted = lan.control_plane(4, &[1]);
     let saved = PauseOrder {
         generation: 7,
         lasts_s: HOUR,
-        age_s: 2 * HOUR,
+        age_s: 0,
     };
-    rebooted
-        .pause
-        .send_modify(|pause| _ = pause.restore(Instant::now(), saved));
-    sleep(secs(30)).await;
-    assert!(rebooted.left().is_some() && worker.left().is_some());
+    for (wrong_s, right_s) in [(0, 3 * HOUR), (3 * HOUR, 60)] {
+        let nodes = [1, 2].map(|host| lan.control_plane(host, &[1]));
+        let worker = lan.worker(9, &[1]);
+        nodes[0].restore(saved, wrong_s);
+        nodes[1].restore(saved, right_s);
+        worker.restore(saved, right_s);
+        sleep(secs(30)).await;
+        for node in [&nodes[1], &worker] {
+            assert_eq!(node.left().is_some(), right_s < HOUR);
+        }
+    }
+}
+
+#[tokio::test(crate = "lab::virtual_time")]
+async fn a_new_node_obeys_the_only_control_plane_node_after_its_restart() {
+    let lan = Lan::new();
+    let saved = PauseOrder {
+        generation: 7,
+        lasts_s: HOUR,
+        age_s: 0,
+    };
+    for (downtime_s, is_paused) in [(60, true), (2 * HOUR, false)] {
+        let only = lan.control_plane(1, &[]);
+        only.restore(saved, downtime_s);
+        let new = lan.worker(9, &[1]);
+        sleep(secs(30)).await;
+        assert_eq!(
+            (new.saved().generation, new.left().is_some()),
+            (7, is_paused)
+        );
+    }
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
 async fn an_order_that_a_node_hears_late_has_the_time_at_which_it_was_given() {
     let lan = Lan::new();
     let (mut control_plane, _worker) = lan.cluster().await;
-    control_plane[1].order(100, HOUR);
+    control_plane[1].order(HOUR);
     sleep(secs(60)).await;
     control_plane[0] = lan.control_plane(1, &[2]);
     sleep(secs(10)).await;
     lan.cut_off(&[1]);
-    control_plane[1].order(200, 0);
+    control_plane[1].order(0);
     sleep(secs(20)).await;
     lan.cut_off(&[]);
     sleep(secs(30)).await;

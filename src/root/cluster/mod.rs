@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use self::checks::NoEndpoint;
 pub(crate) use self::endpoint::ClusterEndpoint;
 use self::endpoint::Location;
+use super::node::resolve::resolve;
 use super::node::state::{Enrolment, File};
 use crate::config::{ConfiguredEndpoint, HostPort, Settings};
 use crate::engine::allowlist::Allowlist;
@@ -122,28 +123,55 @@ impl Cluster {
         }
     }
 
-    /// The server that this node's clients would use without the agent, which is usually the load
-    /// balancer. [`None`] if they have only the agent.
-    pub(crate) async fn server_without_agent(
+    /// The servers that can confirm a list of apiservers without the agent, in the order in which to ask
+    /// them. `published` has those that the cluster's ConfigMaps name now.
+    ///
+    /// The first is usually the load balancer. It is stale after the cluster has moved, so the others are
+    /// the servers that are named now. No known apiserver is among those, because it may be an abandoned one.
+    pub(crate) async fn witnesses(
         &self,
         enrolment: &Enrolment,
         kubeconfig: &Kubeconfig,
         operator: &Settings,
-    ) -> Result<Option<HostPort>> {
+        mut published: Vec<HostPort>,
+    ) -> Result<Vec<HostPort>> {
         let (server, location) = self.locate(kubeconfig.server.clone(), operator).await?;
-        // Prefer kubelet's server to the saved endpoint, which is stale after the cluster has moved.
-        if location == Location::Remote && !enrolment.is_pod() {
-            return Ok(Some(server));
+        if !enrolment.is_pod() {
+            // The operator has chosen this server, and keeps it current.
+            if location == Location::Remote {
+                return Ok(vec![server]);
+            }
+            published.push(server.clone());
         }
+        let mut witnesses = Vec::from_iter(self.server_without_agent(server, location, operator));
+        let apiservers = self.apiservers();
+        let is_known =
+            |address: &SocketAddr| address.ip().is_loopback() || apiservers.contains(address);
+        for server in published {
+            if !witnesses.contains(&server) && !resolve(&server).await?.iter().any(is_known) {
+                witnesses.push(server);
+            }
+        }
+        Ok(witnesses)
+    }
+
+    /// What the node's clients would use without the agent, if their kubeconfig has this `server`. [`None`] if
+    /// they have only the agent.
+    fn server_without_agent(
+        &self,
+        server: HostPort,
+        location: Location,
+        operator: &Settings,
+    ) -> Option<HostPort> {
         if let Some(redirected) = self.endpoint.server() {
-            return Ok(Some(redirected));
+            return Some(redirected);
         }
         if location != Location::Listener && self.endpoint != ClusterEndpoint::Listener {
-            return Ok(Some(server));
+            return Some(server);
         }
         let first = operator.load_balancers.iter().flatten().next();
         let load_balancer = first.and_then(|text| text.parse::<ConfiguredEndpoint>().ok());
-        Ok(load_balancer.map(|endpoint| endpoint.address))
+        load_balancer.map(|endpoint| endpoint.address)
     }
 
     /// # Errors
@@ -188,10 +216,22 @@ impl Cluster {
         Ok(())
     }
 
+    /// Whether an apiserver runs on this node. Behind NAT, only the operator's settings say so.
+    pub(crate) fn has_apiserver(&self, operator: &Settings) -> bool {
+        self.own_apiserver.is_some() || !operator.values("apiservers").is_empty()
+    }
+
     /// A name that the apiservers' certificates were seen to cover.
     pub(crate) fn verified_name(&self) -> Option<String> {
         let redirected = self.endpoint.server().map(|server| server.host.to_string());
         redirected.or(self.common_name.clone())
+    }
+
+    /// Lets a client reach each apiserver. kubelet may use its own, by an address that the others' certificates lack.
+    pub(crate) fn with_verified_name(&self, kubeconfig: &Kubeconfig) -> Kubeconfig {
+        let mut kubeconfig = kubeconfig.clone();
+        kubeconfig.apiserver_names.extend(self.verified_name());
+        kubeconfig
     }
 
     /// Fails if kube-proxy would lose the API with one server.
@@ -305,15 +345,15 @@ impl Cluster {
     }
 
     /// Ages the apiservers that the Service `kubernetes` no longer lists, and forgets those that
-    /// have not answered for an hour.
+    /// have not answered for an hour. One to which pods are still sent, as `misrouted` says, stays.
     ///
     /// Call this once a minute while the API answers. It measures time by counting calls, so that
     /// neither an API outage nor a clock jump can expire an address.
-    pub(crate) async fn count_minute(&mut self, ca: &[u8]) {
+    pub(crate) async fn count_minute(&mut self, ca: &[u8], misrouted: &BTreeSet<SocketAddr>) {
         // A check that this process cannot make must not expire an address either.
         let may_answer = async |address| {
             let certificates = checks::certificates(ca, &[address], APISERVER_NAME).await;
-            !certificates.is_ok_and(|found| found.is_empty())
+            misrouted.contains(&address) || !certificates.is_ok_and(|found| found.is_empty())
         };
         self.age(may_answer).await;
     }

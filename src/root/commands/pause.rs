@@ -1,6 +1,7 @@
 //! `prismesh pause` and `prismesh resume`: give this node's agent the order for all nodes, and wait
 //! until they have confirmed it.
 
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -10,16 +11,21 @@ use tokio::time::{Instant, sleep};
 
 use crate::admin::{PeerStatus, Status};
 use crate::agent::process::root_link::Request;
-use crate::config::{Settings, Sources};
+use crate::agent::state::files::PAUSE;
+use crate::agent::state::pause::SavedPause;
+use crate::config::{MAX_FILE_BYTES, Settings, Sources};
 use crate::gossip::MAX_PAUSE;
 use crate::report::output::{Failure, Text, print_error};
-use crate::report::table::{duration, first_names, seconds};
+use crate::report::table::{duration, first_names};
 use crate::root::node::status::request;
-use crate::world::ANSWER_TIMEOUT;
+use crate::support::duration::seconds;
 use crate::world::real::{Files, runtime};
+use crate::world::{ANSWER_TIMEOUT, Store as _};
 
 /// In a cluster of 5,000 nodes, a node takes up to 8 s to confirm, and longer if a datagram is lost.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(15);
+/// The time that a slow disk gets to save the order.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(5);
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const REMEDY: &str = "Run this as root on a control-plane node whose agent gossips and has this version, \
     and give the same --state-dir as to that agent";
@@ -88,7 +94,7 @@ impl AgentOptions {
 async fn wait_for_nodes(directory: &Path, generation: u32, seconds: u32) -> Result<(), Failure> {
     let began = Instant::now();
     let deadline = began + CONFIRMATION_TIMEOUT;
-    let (status, missing) = loop {
+    let (status, missing, unsaved) = loop {
         // Of two orders with one generation, the shorter one wins.
         let status: Status = request(directory, &Request::Status).await?;
         let least = f64::from(seconds) - (began.elapsed() + ANSWER_TIMEOUT).as_secs_f64();
@@ -96,8 +102,10 @@ async fn wait_for_nodes(directory: &Path, generation: u32, seconds: u32) -> Resu
             return Err(anyhow!("an order of another node has overruled this one; see `prismesh events`, and repeat the command").into());
         }
         let missing = missing_confirmations(&status);
-        if missing.is_none() || Instant::now() >= deadline {
-            break (status, missing);
+        let unsaved = why_unsaved(directory, generation).await;
+        let awaits_disk = unsaved.is_some() && began.elapsed() < SAVE_TIMEOUT;
+        if missing.is_none() && !awaits_disk || Instant::now() >= deadline {
+            break (status, missing, unsaved);
         }
         sleep(CHECK_INTERVAL).await;
     };
@@ -127,7 +135,31 @@ async fn wait_for_nodes(directory: &Path, generation: u32, seconds: u32) -> Resu
         None => format!("Resets are resumed on {nodes}."),
     })
     .print()?;
-    missing.map_or(Ok(()), |missing| Err(anyhow!(missing).into()))
+    let problems: Vec<String> = unsaved.into_iter().chain(missing).collect();
+    match problems[..] {
+        [] => Ok(()),
+        _ => Err(anyhow!(problems.join(". Also, ")).into()),
+    }
+}
+
+/// What is wrong with the agent's file; [`None`] if it has the order.
+async fn why_unsaved(directory: &Path, generation: u32) -> Option<String> {
+    let path = directory.join(PAUSE);
+    let has_order = |json: &[u8]| {
+        let saved = serde_json::from_slice::<SavedPause>(json);
+        saved.is_ok_and(|saved| saved.order.generation == generation)
+    };
+    match Files.read(&path, MAX_FILE_BYTES).await {
+        Ok(json) if has_order(&json) => None,
+        Err(error) if error.kind() != ErrorKind::NotFound => Some(format!(
+            "cannot tell whether the order is saved in {}: {error}",
+            path.display()
+        )),
+        _ => Some(format!(
+            "the order is not saved in {}, so a restart of the agents can undo it. Check the disks, and this agent's log",
+            path.display()
+        )),
+    }
 }
 
 /// The peers that have not confirmed this node's order, as far as they are `wanted`.
@@ -147,7 +179,7 @@ fn missing_confirmations(status: &Status) -> Option<String> {
         Some("this node hears no other node; they follow once gossip works".to_owned())
     } else if !behind.is_empty() {
         Some(format!(
-            "these nodes have not confirmed: {}. An older version cannot pause, so set `evict: false` there",
+            "these nodes have not confirmed: {}. Repeat the command, or set `evict: false` there",
             first_names(&behind)
         ))
     } else {

@@ -83,6 +83,12 @@ pub(crate) fn copy() -> Result<Option<Shared>> {
     Shared::parse(&File::Secret.read_json()?.unwrap_or_default())
 }
 
+/// Like [`copy`], but a damaged copy counts as none, so that the caller can replace it.
+pub(crate) fn copy_unless_damaged() -> Result<Option<Shared>> {
+    let saved = File::Secret.read_unless_damaged()?.unwrap_or_default();
+    Ok(Shared::parse(&saved).unwrap_or(None))
+}
+
 /// Validates the Secret before it replaces this node's copy on disk. [`None`] if the cluster has
 /// never had keys.
 pub(crate) fn usable(secret: &Secret, node: &Enrolment) -> Result<Option<Shared>> {
@@ -122,13 +128,19 @@ pub(crate) fn sealing_key(node: &Enrolment) -> Result<Option<SealingKey>> {
     }
 }
 
+/// The [`sealing_key`] with which this node may write the Secret. An installer's default file counts only
+/// beside an apiserver, because MicroK8s leaves an unrelated one on its workers.
+pub(crate) fn key_for_writing(node: &Enrolment, has_apiserver: bool) -> Result<Option<SealingKey>> {
+    if has_apiserver || node.is_pod() || node.choices.service_account_key.is_some() {
+        sealing_key(node)
+    } else {
+        Ok(None)
+    }
+}
+
 /// Computes what the Secret with the gossip keys should contain. If the Secret is unusable, its
 /// content is rebuilt from this node's signing keyring. See [`Shared::repaired`].
 pub(crate) fn repaired(secret: &Secret, key: &SealingKey) -> Result<Option<Shared>> {
-    let saved = File::Secret.read_unless_damaged()?.unwrap_or_default();
-    let cluster = Shared::parse(&saved)
-        .ok()
-        .flatten()
-        .map(|copy| copy.cluster);
+    let cluster = copy_unless_damaged()?.map(|copy| copy.cluster);
     Shared::repaired(secret, key, cluster.zip(signing_keyring()?))
 }

@@ -8,19 +8,23 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Result, anyhow};
 use futures_util::FutureExt as _;
-use hyper::StatusCode;
+use http_body_util::Limited;
+use hyper::body::Incoming;
+use hyper::header::AUTHORIZATION;
+use hyper::{Request, Response, StatusCode};
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::authentication::v1::SelfSubjectReview;
 use kube::api::PostParams;
-use kube::client::{AuthError, ConfigExt as _};
+use kube::client::{AuthError, Body, ConfigExt as _};
 use kube::{Api, Resource};
 use rustls::ClientConfig;
 use rustls::sign::SingleCertAndKey;
 use tower::{BoxError, ServiceBuilder};
 
 use super::kubeconfig::Kubeconfig;
+use super::plugin::Plugin;
 use super::transport::{Transport, TransportError};
 use crate::config::HostPort;
 use crate::probe::{CaBundle, crypto_provider};
@@ -62,13 +66,14 @@ impl Client {
 
     pub(super) fn with_transport(kubeconfig: &Kubeconfig, transport: Transport) -> Result<Client> {
         let (config, transport) = (&kubeconfig.config, Arc::new(transport));
+        let plugin = kubeconfig.plugin.clone();
         let service = ServiceBuilder::new()
             .map_future(without_panic)
             .layer(config.base_uri_layer())
             .layer(config.extra_headers_layer().map_err(explain)?)
             .option_layer(config.auth_layer().map_err(explain)?)
             .map_err(BoxError::from)
-            .service_fn(move |request| transport.clone().send(request));
+            .service_fn(move |request| send(transport.clone(), plugin.clone(), request));
         Ok(Client {
             kube: kube::Client::new(service, &config.default_namespace),
             bypasses_agent: false,
@@ -110,7 +115,21 @@ impl Client {
     }
 }
 
-/// kube renews the token of an `exec` plugin in tokio's pool, which panics if it cannot start a
+/// Adds the token of an `exec` plugin to the request.
+async fn send(
+    transport: Arc<Transport>,
+    plugin: Option<Plugin>,
+    mut request: Request<Body>,
+) -> Result<Response<Limited<Incoming>>, BoxError> {
+    if let Some(plugin) = plugin
+        && let Some(token) = plugin.renewed_grant().await?.authorization
+    {
+        request.headers_mut().insert(AUTHORIZATION, token);
+    }
+    Ok(transport.send(request).await?)
+}
+
+/// kube renews the token of an `auth-provider` in tokio's pool, which panics if it cannot start a
 /// thread. This makes only the request fail.
 async fn without_panic<T>(
     request: impl Future<Output = Result<T, BoxError>>,
@@ -132,15 +151,16 @@ pub(super) fn tls(kubeconfig: &Kubeconfig) -> Result<ClientConfig> {
             &kubeconfig.ca,
             crypto_provider(),
         )?));
-    if let Some(identity) = kubeconfig.identity.clone() {
-        return Ok(builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity))));
-    }
-    // Take the certificate of an `exec` plugin from kube, if there is one. Discard the original
-    // error: it may quote a private key that the plugin has printed.
-    let of_kube = kubeconfig.config.rustls_client_config().ok();
-    let of_kube =
-        of_kube.context("the kubeconfig's program gives an invalid certificate or key")?;
-    Ok(builder.with_client_cert_resolver(of_kube.client_auth_cert_resolver))
+    let identity = match &kubeconfig.plugin {
+        Some(plugin) => plugin.grant()?.identity,
+        None => kubeconfig.identity.clone(),
+    };
+    Ok(match identity {
+        Some(identity) => {
+            builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity)))
+        }
+        None => builder.with_no_client_auth(),
+    })
 }
 
 /// The result of creating or updating an object in the Kubernetes API.
@@ -193,14 +213,10 @@ pub(crate) fn explain(error: kube::Error) -> anyhow::Error {
     }
 }
 
-/// Describes an authentication error without the `exec` plugin's output. That output may contain a
+/// Describes an authentication error without an `auth-provider`'s output. That output may contain a
 /// token, and any local user can read these errors in the node's verdict.
 fn without_output(error: &AuthError) -> anyhow::Error {
     match error {
-        AuthError::AuthExecRun { cmd, out } => {
-            anyhow!("the kubeconfig's program {cmd} has failed ({})", out.status)
-        }
-        AuthError::AuthExecStart(cause) => anyhow!("cannot run the kubeconfig's program: {cause}"),
         AuthError::ReadTokenFile(cause, path) => anyhow!("cannot read {}: {cause}", path.display()),
         _ => anyhow!("the kubeconfig's program or token gives no valid credentials"),
     }

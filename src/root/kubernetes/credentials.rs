@@ -3,17 +3,14 @@
 use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::{GeneralPurpose, GeneralPurposeConfig};
-use kube::config::{AuthInfo, ExecAuthCluster, ExecConfig, ExecInteractiveMode};
-use rustls::pki_types::PrivateKeyDer;
-use rustls::pki_types::pem::PemObject as _;
-use rustls::sign::CertifiedKey;
+use kube::config::{AuthInfo, ExecAuthCluster};
+use serde_json::json;
 
-use crate::config::ca::{certificates_in, trim_lines};
-use crate::probe::crypto_provider;
+use super::identity::{Identity, identity};
+use super::plugin::Plugin;
 use crate::root::node::kubeconfig_file::{Cluster, Exec, Field, Invalid, User};
 
 /// Go's decoder, which ignores unused bits at the end.
@@ -22,11 +19,9 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
     GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true),
 );
 
-/// A client certificate with its key.
-pub(super) type Identity = Arc<CertifiedKey>;
-
 pub(super) struct Credentials {
     pub(super) identity: Option<Identity>,
+    pub(super) plugin: Option<Plugin>,
     /// All other credentials. It names no file, so `kube` reads none.
     pub(super) auth_info: AuthInfo,
 }
@@ -68,12 +63,17 @@ impl Source<'_> {
                 Some(serde_json::from_value(provider.clone()).map_err(invalid)?);
         }
         let identity = self.identity(user)?;
+        let mut plugin = None;
         // client-go runs the program only for a user without other credentials.
         if identity.is_none() && auth_info.token.is_none() && auth_info.username.is_none() {
-            auth_info.exec = user.exec.as_ref().map(|exec| self.exec(exec, cluster, ca));
+            plugin = user
+                .exec
+                .as_ref()
+                .map(|exec| self.plugin(exec, cluster, ca));
         }
         Ok(Credentials {
             identity,
+            plugin,
             auth_info,
         })
     }
@@ -103,64 +103,29 @@ impl Source<'_> {
         else {
             return Err(chain_field.invalid("the client certificate has no client-key"));
         };
-        let chain = certificates_in(&chain);
-        if chain.is_empty() {
-            return Err(chain_field.invalid("the client certificate is not PEM"));
-        }
-        // Go takes the format of a key from its content, and not from its label.
-        let labelled = PrivateKeyDer::from_pem_slice(&trim_lines(&key)).ok();
-        let key = labelled.and_then(|key| PrivateKeyDer::try_from(key.secret_der().to_vec()).ok());
-        let key =
-            key.ok_or_else(|| key_field.invalid("the client key is not PEM, or is encrypted"))?;
-        let key = crypto_provider().key_provider.load_private_key(key).map_err(|_| {
-            key_field.invalid("the client key is damaged or too weak; use ECDSA, Ed25519, or RSA with at least 2,048 bits")
-        })?;
-        let identity = CertifiedKey::new(chain, key);
-        // Ignore any other error. rustls cannot parse certificates of X.509 version 1, which
-        // `openssl x509 -req` creates, and which apiservers accept.
-        if let Err(rustls::Error::InconsistentKeys(_)) = identity.keys_match() {
-            return Err(
-                key_field.invalid("the client key does not belong to the client certificate")
-            );
-        }
-        Ok(Some(Arc::new(identity)))
+        identity((chain_field, &chain), (key_field, &key)).map(Some)
     }
 
-    fn exec(&self, exec: &Exec, cluster: &Cluster, ca: Vec<u8>) -> ExecConfig {
-        let text = |field: &Field| field.to_option().unwrap_or_default();
+    fn plugin(&self, exec: &Exec, cluster: &Cluster, ca: Vec<u8>) -> Plugin {
+        let name = exec.command.to_option().unwrap_or_default();
         let command = match self.path(&exec.command) {
-            Some(path) if text(&exec.command).contains('/') => path.display().to_string(),
+            Some(path) if name.contains('/') => path.display().to_string(),
             // A bare name is looked for in `PATH`.
-            _ => text(&exec.command),
+            _ => name,
         };
-        let variables = exec.env.iter().flatten().map(|variable| {
-            HashMap::from([
-                ("name".into(), text(&variable.name)),
-                ("value".into(), text(&variable.value)),
-            ])
-        });
         let mut extensions = cluster.extensions.iter().flatten();
         let extension =
             extensions.find(|named| named["name"] == "client.authentication.k8s.io/exec");
-        let provide_cluster_info = exec.provide_cluster_info == Some(true);
-        ExecConfig {
-            api_version: exec.api_version.to_option(),
-            command: Some(command),
-            args: Some(exec.args.iter().flatten().map(text).collect()),
-            env: Some(variables.collect()),
-            interactive_mode: (exec.interactive_mode.get() == Some("Never"))
-                .then_some(ExecInteractiveMode::Never),
-            provide_cluster_info,
-            cluster: provide_cluster_info.then(|| ExecAuthCluster {
-                server: cluster.server.to_option(),
-                insecure_skip_tls_verify: None,
-                certificate_authority_data: Some(ca),
-                proxy_url: cluster.proxy_url.to_option(),
-                tls_server_name: cluster.tls_server_name.to_option(),
-                config: extension.map(|named| named["extension"].clone()),
-            }),
-            ..ExecConfig::default()
-        }
+        let information = ExecAuthCluster {
+            server: cluster.server.to_option(),
+            insecure_skip_tls_verify: None,
+            certificate_authority_data: Some(ca),
+            proxy_url: cluster.proxy_url.to_option(),
+            tls_server_name: cluster.tls_server_name.to_option(),
+            config: extension.map(|named| named["extension"].clone()),
+        };
+        let is_wanted = exec.provide_cluster_info == Some(true);
+        Plugin::new(command, exec.clone(), is_wanted.then(|| json!(information)))
     }
 
     /// The content of the field `data` or else of the `file`, beside the field that has given it.

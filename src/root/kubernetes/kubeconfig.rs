@@ -7,10 +7,12 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 use kube::Config;
-use kube::config::ExecInteractiveMode;
+use kube::config::AuthInfo;
 use rustls::pki_types::CertificateDer;
 
-use super::credentials::{Credentials, Identity, Source};
+use super::credentials::{Credentials, Source};
+use super::identity::Identity;
+use super::plugin::Plugin;
 use crate::config::{Host, HostPort, MAX_FILE_BYTES, ca, to_pem};
 use crate::root::node::installers::{ADMIN_KUBECONFIGS, first_existing};
 use crate::root::node::kubeconfig_file::KubeconfigFile;
@@ -35,6 +37,7 @@ pub(crate) struct Kubeconfig {
     /// The same for an apiserver that is dialled by its own address.
     pub(crate) apiserver_names: Vec<String>,
     pub(super) identity: Option<Identity>,
+    pub(super) plugin: Option<Plugin>,
     pub(super) config: Config,
 }
 
@@ -56,6 +59,7 @@ impl Kubeconfig {
             server_names: vec![name.clone()],
             apiserver_names: vec![APISERVER_NAME.to_owned(), name],
             identity: None,
+            plugin: None,
             config,
         })
     }
@@ -97,17 +101,6 @@ impl Kubeconfig {
     /// Reads a kubeconfig and trusts its `exec` plugin. That adds no risk: a user who can change
     /// kubelet's kubeconfig can already make kubelet run any program as root.
     pub(crate) fn read(path: &Path) -> Result<Kubeconfig> {
-        let mut kubeconfig = Kubeconfig::read_interactive(path)?;
-        // Run the `exec` plugin non-interactively, or it would inherit stderr and write to the
-        // service's log.
-        if let Some(exec) = &mut kubeconfig.config.auth_info.exec {
-            exec.interactive_mode = Some(ExecInteractiveMode::Never);
-        }
-        Ok(kubeconfig)
-    }
-
-    /// Lets an `exec` plugin prompt the operator to log in.
-    fn read_interactive(path: &Path) -> Result<Kubeconfig> {
         let read = || {
             let source = Source {
                 directory: path.parent().unwrap_or(path),
@@ -116,6 +109,15 @@ impl Kubeconfig {
             Kubeconfig::parse(&read_file(path, MAX_FILE_BYTES)?, &source)
         };
         read().with_context(|| path.display().to_string())
+    }
+
+    /// Lets an `exec` plugin prompt the operator to log in.
+    pub(super) fn read_attended(path: &Path) -> Result<Kubeconfig> {
+        let mut kubeconfig = Kubeconfig::read(path)?;
+        if let Some(plugin) = &mut kubeconfig.plugin {
+            plugin.is_attended = true;
+        }
+        Ok(kubeconfig)
     }
 
     pub(super) fn parse(file: &[u8], source: &Source<'_>) -> Result<Kubeconfig> {
@@ -143,9 +145,11 @@ impl Kubeconfig {
 
         let Credentials {
             identity,
+            plugin,
             auth_info,
         } = source.credentials(&user, &cluster, pem)?;
         kubeconfig.identity = identity;
+        kubeconfig.plugin = plugin;
         kubeconfig.config.auth_info = auth_info;
         Ok(kubeconfig)
     }
@@ -154,7 +158,7 @@ impl Kubeconfig {
     /// default path. Falls back to `self`, which may have admin permissions.
     pub(crate) fn administrator(&self, given: Option<&Path>) -> Result<Kubeconfig> {
         if let Some(path) = given {
-            let admin = Kubeconfig::read_interactive(path)?;
+            let admin = Kubeconfig::read_attended(path)?;
             ensure!(
                 admin.shares_a_ca_with(self),
                 "{} has another CA than this node's cluster",
@@ -180,6 +184,17 @@ impl Kubeconfig {
     pub(crate) fn token(&self) -> Option<Vec<u8>> {
         let token = self.config.auth_info.token.as_ref()?;
         Some(secrecy::ExposeSecret::expose_secret(token).into())
+    }
+
+    /// Replaces all credentials with this bearer token.
+    pub(super) fn with_token(mut self, token: &str) -> Kubeconfig {
+        self.identity = None;
+        self.plugin = None;
+        self.config.auth_info = AuthInfo {
+            token: Some(token.into()),
+            ..AuthInfo::default()
+        };
+        self
     }
 
     /// Replaces the server with `apiserver`, if given, and keeps the credentials.

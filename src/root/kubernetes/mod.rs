@@ -4,8 +4,11 @@
 mod client;
 pub(super) mod cluster_info;
 mod credentials;
+mod identity;
 mod kubeconfig;
 pub(super) mod objects;
+mod plugin;
+pub(super) mod rights;
 #[cfg(test)]
 mod tests;
 mod transport;

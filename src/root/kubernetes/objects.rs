@@ -190,14 +190,14 @@ impl Objects {
 
     /// The ServiceAccount token for health probes; [`None`] until the controller manager has issued
     /// it.
-    pub(crate) fn probe_token(&self) -> Option<Vec<u8>> {
+    pub(crate) fn probe_token(&self) -> Option<String> {
         const MAX_TOKEN_BYTES: usize = 8 << 10;
         let token = &self.probe_token.as_ref()?.data.as_ref()?.get("token")?.0;
         // Drop a token that is not a valid HTTP header value, or the agent would reject its whole
         // configuration.
         let is_valid =
             (1..=MAX_TOKEN_BYTES).contains(&token.len()) && token.iter().all(u8::is_ascii_graphic);
-        is_valid.then(|| token.clone())
+        is_valid.then(|| String::from_utf8_lossy(token).into_owned())
     }
 }
 

@@ -36,6 +36,7 @@ pub(crate) const CA_FILES: &[&str] = &[
     // kOps.
     "/srv/kubernetes/ca.crt",
     "/var/lib/k0s/pki/ca.crt",
+    "/var/snap/microk8s/current/certs/ca.crt",
 ];
 
 /// The apiserver's `--service-account-signing-key-file`. All control-plane nodes of a cluster have

@@ -12,7 +12,8 @@ use serde::de::DeserializeOwned;
 use serde_saphyr::{DuplicateKeyPolicy, Error, Spanned};
 
 use crate::config::HostPort;
-use crate::support::text::{NotText, decode, yaml_error_line};
+use crate::support::text::{NotText, decode};
+use crate::support::yaml;
 
 /// Why a kubeconfig cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -205,18 +206,16 @@ pub(crate) fn first_document<T: DeserializeOwned + Default>(file: &[u8]) -> Resu
         line: line as u64,
         cause: format!("not {encoding} text"),
     })?;
-    let options = serde_saphyr::options! {
-        with_snippet: false,
-        duplicate_keys: DuplicateKeyPolicy::LastWins,
-    };
+    let mut options = yaml::options();
+    options.duplicate_keys = DuplicateKeyPolicy::LastWins;
     let first = serde_saphyr::read_with_options(&mut text.as_bytes(), options).next();
     first.unwrap_or(Ok(T::default())).map_err(|error| Invalid {
-        line: yaml_error_line(&text, &error),
+        line: yaml::error_line(&text, &error),
         // Only the scanner's messages quote no values.
         cause: match error {
             Error::ExternalMessage { msg, .. } => format!("not valid YAML: {msg}"),
             Error::UnknownAnchor { .. } => "an alias has no anchor".to_owned(),
-            Error::Budget { .. } => "too many or too deeply nested values".to_owned(),
+            _ if yaml::is_over_budget(&error) => yaml::OVER_BUDGET.to_owned(),
             _ => "a value has the wrong type, or the wrong indentation".to_owned(),
         },
     })

@@ -276,7 +276,8 @@ impl AgentCredentials {
     }
 
     pub(crate) fn parse(yaml: &[u8]) -> AgentCredentials {
-        serde_saphyr::from_slice(yaml).unwrap_or_default()
+        serde_saphyr::from_slice_with_options(yaml, crate::support::yaml::options())
+            .unwrap_or_default()
     }
 }
 

@@ -19,7 +19,7 @@ pub(super) use self::pod::try_out;
 use self::pod::{POD_SEARCH_INTERVAL, Pod};
 use self::tasks::Tasks;
 use super::node::state::Reloads;
-use super::problems::{Problems, Topic};
+use super::problems::{Misrouted, Problems, Topic};
 use crate::agent::process::root_link::AgentReport;
 use crate::config::Config;
 use crate::world::real::uptime;
@@ -30,6 +30,7 @@ mod plan;
 mod planner;
 mod pod;
 mod rules;
+mod service_proxy;
 mod steering_log;
 mod tasks;
 
@@ -68,6 +69,7 @@ pub(super) async fn run(
             () = work => {}
             _ = reloads.wait_for(differs) => {
                 problems.update(Topic::Pods, &Ok(()));
+                problems.set_misrouted(Misrouted::default());
                 problems.publish_pods(None, None);
             }
         }
@@ -83,6 +85,8 @@ pub(super) async fn withdraw(config: &Config) {
     let Some(cluster_ip) = config.steer_pods else {
         return;
     };
+    // A table that stays affects no client.
+    let _ = service_proxy::remove_table(cluster_ip);
     let plan = Arc::new(SteeringPlan {
         apiservers: config.all_service_endpoints(),
         ..SteeringPlan::new(cluster_ip)
@@ -134,6 +138,10 @@ async fn serve(
         if is_tick {
             let found = tasks.find_pods(&planner);
             problems.update(Topic::Pods, &found.and_then(|()| tasks.assess()));
+            problems.set_misrouted(Misrouted {
+                addresses: planner.service_proxy.misrouted(),
+                unsteered_pod: tasks.unsteered_pod(),
+            });
             next_tick = Instant::now() + planner.time_to_next_update();
             let (status, validity) = tasks.status();
             problems.publish_pods(

@@ -18,6 +18,8 @@ pub(crate) struct SteeringPlan {
     pub(crate) apiservers: Vec<SocketAddr>,
     /// The current endpoints of the Service `kubernetes`.
     pub(crate) listed: BTreeSet<SocketAddr>,
+    /// The former endpoints to which the Service is [known](super::service_proxy) to lead no more.
+    pub(crate) dropped: BTreeSet<SocketAddr>,
     /// The redirected addresses, except the ClusterIP and apiservers. Pods that dial them bypass the agent, and
     /// are only reported. They are not steered, because a refused dial leaves no socket to tell them
     /// by, and because monitors in pods must see a dead load balancer.
@@ -35,6 +37,7 @@ impl SteeringPlan {
             cluster_ip,
             apiservers: Vec::new(),
             listed: BTreeSet::new(),
+            dropped: BTreeSet::new(),
             load_balancer: Vec::new(),
             avoided: BTreeSet::new(),
             targets: Vec::new(),
@@ -47,9 +50,8 @@ impl SteeringPlan {
         self.is_urgent() && !self.targets.is_empty()
     }
 
-    /// Whether an apiserver that pods should avoid is still an endpoint of the Service
-    /// `kubernetes`, and so still gets new connections.
+    /// Whether an apiserver that pods should avoid may still get their new connections.
     pub(crate) fn is_urgent(&self) -> bool {
-        !self.avoided.is_disjoint(&self.listed)
+        !self.avoided.is_subset(&self.dropped)
     }
 }

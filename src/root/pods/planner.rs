@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use super::plan::SteeringPlan;
 use super::pod::{POD_SEARCH_INTERVAL, POD_VISIT_INTERVAL};
+use super::service_proxy::ServiceProxy;
 use super::steering_log::SteeringLog;
 use crate::config::Config;
 use crate::engine::Endpoint;
@@ -34,6 +35,7 @@ pub(super) struct Planner {
     orders: PodOrders,
     changes: TokenBucket,
     log: SteeringLog,
+    pub(super) service_proxy: ServiceProxy,
 }
 
 impl Planner {
@@ -48,6 +50,7 @@ impl Planner {
             orders: PodOrders::default(),
             changes: TokenBucket::new(MAX_PLAN_CHANGES, PLAN_CHANGE_INTERVAL),
             log: SteeringLog::default(),
+            service_proxy: ServiceProxy::new(),
         };
         planner.configure(config, redirected);
         planner
@@ -61,6 +64,8 @@ impl Planner {
         plan.listed = plan.apiservers.iter().copied().collect();
         plan.listed
             .retain(|address| config.service_endpoints.contains(address));
+        plan.dropped
+            .retain(|address| !plan.listed.contains(address));
         // Where the CNI translates at `connect()`, a client of the ClusterIP seems to have dialled an
         // apiserver's address.
         plan.load_balancer = redirected.to_vec();
@@ -85,7 +90,9 @@ impl Planner {
         if Instant::now() >= *self.expiry.borrow() {
             self.orders = PodOrders::default();
         }
-        let plan = self.confirm(SteeringPlan::clone(&self.plan.borrow()));
+        let mut plan = self.confirm(SteeringPlan::clone(&self.plan.borrow()));
+        self.service_proxy.update(&plan);
+        plan.dropped.clone_from(&self.service_proxy.dropped);
         if plan != **self.plan.borrow() && self.changes.take() {
             self.publish(plan);
         }
@@ -146,12 +153,14 @@ mod tests {
         let mut planner = Planner {
             plan: watch::Sender::new(Arc::new(SteeringPlan {
                 apiservers: addresses.into(),
+                listed: addresses.into(),
                 ..SteeringPlan::new("10.96.0.1:443".parse().unwrap())
             })),
             expiry: watch::Sender::new(Instant::now()),
             orders: PodOrders::default(),
             changes: TokenBucket::new(MAX_PLAN_CHANGES, PLAN_CHANGE_INTERVAL),
             log: SteeringLog::default(),
+            service_proxy: ServiceProxy::new(),
         };
         let (mut plans, mut changes) = (planner.plan.subscribe(), 0);
         for round in 0..100 {

@@ -186,8 +186,8 @@ impl Pod {
         }
     }
 
-    /// Whether the pod must be checked frequently: an apiserver that pods should avoid is still an
-    /// endpoint of the Service `kubernetes`, or the pod is still connected to such an apiserver.
+    /// Whether the pod must be checked frequently: an apiserver that pods should avoid may still
+    /// get their new connections, or the pod is still connected to such an apiserver.
     fn has_work(&self, plan: &SteeringPlan) -> bool {
         plan.is_urgent() || !self.outcome.connected_to.is_empty()
     }
@@ -340,7 +340,7 @@ impl Pod {
     /// that sends its new connections to a ready apiserver. Returns whether the rule is in effect.
     fn steer(&mut self, plan: &SteeringPlan) -> io::Result<bool> {
         let is_at_risk = |avoided: &SocketAddr| {
-            plan.listed.contains(avoided) || self.outcome.connected_to.contains(avoided)
+            !plan.dropped.contains(avoided) || self.outcome.connected_to.contains(avoided)
         };
         if !plan.avoided.iter().any(is_at_risk) || self.outcome.obstacle.is_some() {
             self.unreachable = None;

@@ -6,6 +6,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use super::plan::STEERING_EXPIRY;
+use super::service_proxy::TRIAL_PRIORITY;
 use crate::root::redirect::nftables::HeaderSide::{Destination, Source};
 use crate::root::redirect::nftables::{Field, Hook, SetKey, SetOperation, Table};
 use crate::root::redirect::reset::send_syn;
@@ -51,6 +52,7 @@ pub(super) fn table(
     // new to the kernel (`net.netfilter.nf_conntrack_tcp_loose`), and DNAT would break them.
     let syn = tcp(&table).has_bit(Field::TcpFlags, &SYN, true);
     let rule = syn
+        .differs(Field::Priority, &TRIAL_PRIORITY.to_ne_bytes())
         .found_in(Field::Socket(Destination), STEERED)
         .translate(Destination, target);
     table.add(

@@ -123,6 +123,17 @@ impl Tasks {
         (status, validities.into_iter().min())
     }
 
+    /// Names a pod that has its network, and is not steered.
+    pub(super) fn unsteered_pod(&self) -> Option<String> {
+        let (name, pod) = self.pods.iter().find(|(name, pod)| {
+            name.is_some()
+                && !pod.outcome.is_steered
+                && pod.outcome.obstacle != Some(Obstacle::NoInterface)
+                && pod.found.elapsed() >= POD_START_TIME
+        })?;
+        Some(printable(&describe(name, pod.outcome.address)))
+    }
+
     /// Reports problems with the failover of pods. Those of single pods are only warnings: an
     /// untrusted pod can cause them, and must not be able to degrade the node's verdict.
     pub(super) fn assess(&self) -> Result<()> {

@@ -66,11 +66,13 @@ async fn exchange_reports(
     received: &watch::Sender<AgentReport>,
 ) -> io::Result<!> {
     let mut own = problems.subscribe();
-    own.mark_changed();
-    let (mut samples, mut takes_samples) = (samples.subscribe(), false);
+    // By the first message, the agent tells the root service from a command.
+    let first = Request::Report(Box::new(own.borrow().clone()));
+    link.send(&first).await?;
+    let mut samples = samples.subscribe();
     loop {
         tokio::select! {
-            Ok(()) = samples.changed(), if takes_samples => {
+            Ok(()) = samples.changed() => {
                 let sample = *samples.borrow();
                 if let Some(sample) = sample {
                     link.send(&Request::CpuSample(sample)).await?;
@@ -82,7 +84,6 @@ async fn exchange_reports(
             }
             report = link.receive() => {
                 received.send_replace(report?);
-                takes_samples = received.borrow().takes_cpu_samples;
                 sleep(AGENT_PAUSE).await;
             }
         }

@@ -94,6 +94,7 @@ pub(super) async fn run(agent: Account, problems: &Problems, reloads: Reloads) -
                 pod_trial = Some(pods::try_out(cluster_ip).await);
             }
             paths.pods.extend(pod_trial.clone());
+            paths.pods.extend(problems.misrouted().failure().map(Err));
             let Ok(cluster) = Cluster::last_known() else {
                 continue;
             };

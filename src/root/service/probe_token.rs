@@ -1,5 +1,5 @@
 //! Gives the agent a ServiceAccount token for its health probes, but only while an apiserver
-//! refuses anonymous probes.
+//! refuses anonymous probes, and only if the token may do nothing else.
 //!
 //! When the agent reports a refused probe, the root service confirms that by probing the apiservers
 //! itself, because a compromised agent could lie to get the token.
@@ -8,15 +8,18 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail, ensure};
 use futures_util::future::join_all;
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::agent::process::root_link::AgentReport;
 use crate::engine::event::{ProbeLimits, ProbeOutcome, ProbeRequest};
 use crate::probe::{TlsProber, Trust};
-use crate::root::node::state::{File, Writer, agent_config};
+use crate::protection::verdict::{Finding, WITHHELD_TOKEN};
+use crate::root::cluster::Cluster;
+use crate::root::kubernetes::{Kubeconfig, rights};
+use crate::root::node::state::{Enrolment, File, Writer, agent_config};
 use crate::root::node::user::Account;
 use crate::world::real::{RealNet, SystemClock};
 use crate::world::{Clock, Prober as _};
@@ -29,6 +32,68 @@ const MAX_RECHECK_INTERVAL: Duration = Duration::from_mins(50);
 /// The time in which a starting apiserver loads its RBAC roles. Its authorizer reads them from
 /// informers, which are empty at first (Kubernetes' pkg/kubeapiserver/authorizer/config.go).
 const APISERVER_START_TIME: Duration = Duration::from_secs(10);
+/// The time between two reviews of a token that has passed. One that has not is reviewed after
+/// [`MIN_RECHECK_INTERVAL`].
+const REVIEW_INTERVAL: Duration = Duration::from_mins(20);
+
+/// The last review of the cluster's token.
+#[derive(Default)]
+pub(super) struct TokenReview {
+    token: String,
+    valid_until: Option<Instant>,
+    excess: Option<String>,
+}
+
+impl TokenReview {
+    /// Saves the token if it may only probe, and otherwise removes the saved one.
+    ///
+    /// # Errors
+    /// The agent does not get this token.
+    pub(super) async fn save(
+        &mut self,
+        token: String,
+        node: &Enrolment,
+        kubeconfig: &Kubeconfig,
+        cluster: &Cluster,
+        agent: Account,
+    ) -> Result<()> {
+        if token != self.token || self.valid_until.is_none_or(|end| end <= Instant::now()) {
+            let (kubeconfig, apiservers) =
+                (cluster.with_verified_name(kubeconfig), cluster.apiservers());
+            let excess = match rights::excess(&token, kubeconfig, &apiservers).await {
+                Ok(excess) => excess,
+                Err(_) if File::ProbeToken.read()? == Some(token.clone().into()) => return Ok(()),
+                Err(error) => {
+                    return Err(error.context("cannot check the rights of the probe token"));
+                }
+            };
+            let validity = match excess {
+                Some(_) => MIN_RECHECK_INTERVAL,
+                None => REVIEW_INTERVAL,
+            };
+            *self = TokenReview {
+                token,
+                valid_until: Some(Instant::now() + validity),
+                excess,
+            };
+        }
+        let writer = Writer::lock(agent.group).await?;
+        ensure!(node.has_credentials(), "the kubeconfig is deleted");
+        writer.write(
+            File::ProbeToken,
+            self.excess.is_none().then_some(self.token.as_bytes()),
+        )?;
+        if let Some(right) = &self.excess {
+            bail!(Finding::degraded(
+                format!(
+                    "{WITHHELD_TOKEN}, because it may do more than probe ({right}). So an apiserver that shuts down or loses etcd keeps its clients"
+                ),
+                "turn RBAC on (`microk8s enable rbac`), or remove the role that all service accounts have",
+            ));
+        }
+        Ok(())
+    }
+}
 
 pub(super) async fn run(agent: Account, mut reports: watch::Receiver<AgentReport>) -> ! {
     let mut pause = MIN_RECHECK_INTERVAL;

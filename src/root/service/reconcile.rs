@@ -13,8 +13,8 @@ use crate::protection::verdict::Finding;
 use crate::root::cluster::Cluster;
 use crate::root::keys::store;
 use crate::root::kubernetes::Kubeconfig;
-use crate::root::node::installers::{CA_FILES, first_existing};
-use crate::root::node::state::{self, AgentCredentials, Enrolment, File, Writer};
+use crate::root::node::installers::CA_FILES;
+use crate::root::node::state::{self, AgentCredentials, ApiAccess, Enrolment, File, Writer};
 use crate::root::node::user::{Account, check_only_root_can_write};
 use crate::world::real;
 
@@ -77,9 +77,7 @@ pub(crate) async fn node() -> Result<Node> {
 pub(crate) fn membership(enrolment: &Enrolment, cluster: Cluster) -> Result<MemberNode> {
     // If the kubeconfig is unreadable, use the saved CA. The API watcher reports the error.
     let (ca, ca_file) = match Kubeconfig::of(&enrolment.access) {
-        Ok(Kubeconfig { ca, ca_file, .. }) => {
-            (ca, Some(ca_file.unwrap_or(installed_ca(enrolment)?)))
-        }
+        Ok(Kubeconfig { ca, ca_file, .. }) => (ca, mark_of_membership(enrolment, ca_file)?),
         Err(_) => (File::Ca.read()?.unwrap_or_default(), None),
     };
     let mut probe_token = None;
@@ -98,20 +96,33 @@ pub(crate) fn membership(enrolment: &Enrolment, cluster: Cluster) -> Result<Memb
     })
 }
 
-/// Guesses the path of the installer's CA file, for a kubeconfig that embeds the CA instead of
-/// naming a file.
-fn installed_ca(enrolment: &Enrolment) -> Result<PathBuf> {
-    Ok(
-        match (
-            first_existing(CA_FILES)?,
-            &enrolment.choices.service_account_key,
-        ) {
-            (Some(usual), _) => usual.into(),
-            // kubeadm keeps `ca.crt` next to the service-account key, in its `certificatesDir`.
-            (None, Some(key)) => key.with_file_name("ca.crt"),
-            (None, None) => DEFAULT_CA.into(),
-        },
-    )
+/// The file that is deleted when the node leaves its cluster: the CA's file, or the installer's if the
+/// kubeconfig embeds the CA, or else the kubeconfig itself. [`None`] if it has just vanished.
+///
+/// Links to its directory are resolved, because their removal deletes nothing. Each refresh of a snap
+/// removes the link `current` for a while.
+fn mark_of_membership(enrolment: &Enrolment, ca_file: Option<PathBuf>) -> Result<Option<PathBuf>> {
+    let ApiAccess::Machine { kubeconfig } = &enrolment.access else {
+        return Ok(Some(DEFAULT_CA.into()));
+    };
+    let installers = CA_FILES.iter().map(PathBuf::from);
+    // kubeadm keeps `ca.crt` next to the service-account key, in its `certificatesDir`.
+    let key = enrolment.choices.service_account_key.as_ref();
+    let beside_key = key.map(|key| key.with_file_name("ca.crt"));
+    for path in ca_file
+        .into_iter()
+        .chain(installers)
+        .chain(beside_key)
+        .chain([kubeconfig.clone()])
+    {
+        if real::exists(&path)?
+            && let (Some(directory), Some(name)) = (path.parent(), path.file_name())
+            && let Ok(directory) = directory.canonicalize()
+        {
+            return Ok(Some(directory.join(name)));
+        }
+    }
+    Ok(None)
 }
 
 pub(crate) async fn observe(node: Node) -> Observed {

@@ -22,6 +22,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::info;
 
 use super::chart;
+use super::probe_token::TokenReview;
 use crate::config::{OPERATOR_FILE, Settings};
 use crate::protection::verdict::Finding;
 use crate::root::cluster::{Cluster, ClusterEndpoint, ClusterInputs, ListChange};
@@ -66,6 +67,7 @@ pub(super) async fn run(
         started: Instant::now(),
         next_check: Instant::now() + CHECK_INTERVAL,
         denied_since: None,
+        token_review: TokenReview::default(),
     };
     loop {
         // Restart the watches at once if the server, the CA, the credentials or a setting changes.
@@ -139,13 +141,20 @@ struct Watcher<'a> {
     next_check: Instant,
     /// Since when each session has been denied a permission.
     denied_since: Option<Instant>,
+    token_review: TokenReview,
 }
 
 impl Watcher<'_> {
     async fn repeat_sessions(&mut self) -> ! {
         if !self.node.has_credentials() && matches!(File::Joined.exists(), Ok(false)) {
             info!("waiting until this node has joined a cluster");
-            for topic in [Topic::Membership, Topic::Api, Topic::Rbac, Topic::Secret] {
+            for topic in [
+                Topic::Membership,
+                Topic::Api,
+                Topic::Rbac,
+                Topic::Secret,
+                Topic::ProbeToken,
+            ] {
                 self.problems.update(topic, &Ok(()));
             }
             pending::<!>().await;
@@ -315,9 +324,7 @@ impl Watcher<'_> {
         let (known, access) = (Cluster::last_known()?, &self.node.access);
         let operator = operator_settings()?;
         let change = |reading: &Reading| known.compare(&reading.objects.listed, &operator);
-        let (mut own, apiservers) = (kubeconfig.clone(), known.apiservers());
-        // kubelet may use its own apiserver, by an address that the others' certificates lack.
-        own.apiserver_names.extend(known.verified_name());
+        let (own, apiservers) = (known.with_verified_name(kubeconfig), known.apiservers());
         let client = self.client(move || Client::new(&own, &apiservers)).await?;
         let mut usual = pin!(async {
             let objects = Objects::fetch(&client, access).await?;
@@ -331,8 +338,14 @@ impl Watcher<'_> {
         };
 
         let mut silent = None;
-        let server = known.server_without_agent(self.node, kubeconfig, &operator);
-        if let Some(server) = server.await? {
+        let published = match &first {
+            Ok(Ok(reading)) => reading.objects.servers(),
+            _ => Vec::new(),
+        };
+        for server in known
+            .witnesses(self.node, kubeconfig, &operator, published)
+            .await?
+        {
             let own = kubeconfig.clone();
             let direct = self
                 .client(move || Client::of_load_balancer(&own, &server))
@@ -344,7 +357,7 @@ impl Watcher<'_> {
                 };
                 return Ok(Reading::new(client, objects));
             }
-            silent = Some(Rc::new(direct));
+            silent.get_or_insert(Rc::new(direct));
         }
 
         let mut reading = match first {
@@ -454,7 +467,8 @@ impl Watcher<'_> {
             .await?;
         if Instant::now() >= self.next_check {
             self.next_check = Instant::now() + CHECK_INTERVAL;
-            cluster.count_minute(&kubeconfig.ca).await;
+            let misrouted = self.problems.misrouted().addresses;
+            cluster.count_minute(&kubeconfig.ca, &misrouted).await;
         }
 
         let writer = Writer::lock(self.agent.group).await?;
@@ -464,16 +478,27 @@ impl Watcher<'_> {
         if cluster.listed != before {
             info!(apiservers = %list(&cluster.listed), "the list of the Service changed");
         }
-        // If the API has no token for `/readyz` probes, keep the saved one, which may still work.
-        if let Some(token) = objects.probe_token() {
-            writer.write(File::ProbeToken, Some(&token))?;
-        }
         let copied = self.copy_secret(&writer, client, objects);
         self.problems.update(
             Topic::Secret,
             &copied.map_err(|error| self.about_secret(&error)),
         );
         self.problems.update(Topic::Api, &Ok(()));
+        drop(writer);
+
+        // If the API has no token for `/readyz` probes, keep the saved one, which may still work.
+        if let Some(token) = objects.probe_token() {
+            let saved = self
+                .token_review
+                .save(token, self.node, kubeconfig, &cluster, self.agent)
+                .await;
+            // A token that no apiserver asks for is no loss.
+            let is_needed = File::NeedsToken.exists()?;
+            self.problems
+                .update(Topic::ProbeToken, if is_needed { &saved } else { &Ok(()) });
+        } else {
+            self.problems.update(Topic::ProbeToken, &Ok(()));
+        }
         Ok(())
     }
 

@@ -51,8 +51,8 @@ impl Datagram for RealDatagram {
         Ok(socket.local_addr()?.ip().to_canonical())
     }
 
-    fn is_own_address(&self, ip: IpAddr) -> bool {
-        is_own_address(SocketAddr::new(ip, 0)).unwrap_or(false)
+    fn is_own_address(&self, ip: IpAddr) -> io::Result<bool> {
+        is_own_address(SocketAddr::new(ip, 0))
     }
 }
 

@@ -138,10 +138,12 @@ rotate_on cp-1
 rotate_on cp-2
 hang
 etcd-stopped
-step "A pause names the nodes of the release, which cannot obey it"
-fails_with 'not confirmed: cp-2, cp-3, worker-2' output_of cp-1 incidents#stop-all-resets
-prints 'resets are paused' on worker-1 prismesh status
-fails_with 'not confirmed' output_of cp-1 incidents#end-a-pause
+step "Each build obeys and ends the other's pause"
+for nodes in "cp-1 cp-2" "cp-2 cp-1"; do
+    prints 'paused for 2 h on 5 of 5 nodes' output_of "${nodes% *}" incidents#stop-all-resets
+    for node in $workers; do prints 'resets are paused' on "$node" prismesh status; done
+    prints 'resumed on 5 of 5 nodes' output_of "${nodes#* }" incidents#end-a-pause
+done
 
 for node in worker-2 cp-2 cp-3; do change $node new; done
 pause_and_events
@@ -152,7 +154,8 @@ for node in cp-2 worker-2; do changes_nothing $node; done
 change cp-1 released
 change worker-1 released
 step "After the rollback, the release reads what the new build has written"
-for node in cp-1 worker-1; do lacks 'damaged|ignored|cannot take over' on $node journalctl --unit "'prismesh*'"; done
+for node in cp-1 worker-1; do lacks 'damaged|ignored|no pause is saved|cannot take over' on $node journalctl --unit "'prismesh*'"; done
+lacks 'resets are paused' on worker-1 prismesh status
 changes_nothing worker-1
 status_works
 rotate_on cp-2

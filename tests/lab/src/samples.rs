@@ -21,13 +21,15 @@ pub fn releases() -> Vec<PathBuf> {
     releases
 }
 
-/// The text of the sample `name` in each release.
+/// The text of the sample `name` in each release that has it.
 pub fn texts(name: &str) -> Vec<String> {
-    let read = |release: PathBuf| {
-        let path = release.join(name);
+    let paths = releases().into_iter().map(|release| release.join(name));
+    let read = |path: PathBuf| {
         fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
     };
-    releases().into_iter().map(read).collect()
+    let texts: Vec<String> = paths.filter(|path| path.exists()).map(read).collect();
+    assert!(!texts.is_empty(), "no release has {name}");
+    texts
 }
 
 /// Reads each JSON value in the sample `name` of each release as a `T`, and checks that writing it

@@ -28,7 +28,7 @@ pub fn parse(text: &str) -> Result<Ms, String> {
     if let Ok(ms) = text.parse() {
         return Ok(ms);
     }
-    if let Ok(span) = SpanParser::new().parse_unsigned_duration(text)
+    if let Ok(span) = SpanParser::new().parse_unsigned_duration(text.to_ascii_lowercase())
         && let Ok(ms) = Ms::try_from(span.as_millis())
     {
         return Ok(ms);

@@ -7,14 +7,14 @@ use super::{Directory, admin, error_line, out};
 
 const STATUS: &str = r#"{"node":"w1","role":"worker","cluster":"prod","cluster_size":5,"version":"0.1.0","listen":["127.0.0.1:7445"],
 "admin":"127.0.0.1:7446","gossip":"[::]:7447","server_name":"kubernetes","seeds":[],"keys":[],"isolated":false,"redirects":[],
-"started_s_ago":3.5,"verdict":{"level":"degraded","reason":"no CA","covered":[],"not_covered":[],"checked_s_ago":null,
+"started_s_ago":3.5,"pause_generation":0,"verdict":{"level":"degraded","reason":"no CA","covered":[],"not_covered":[],"checked_s_ago":null,
 "findings":[{"level":"degraded","reason":"no CA","remedy":"set one"}]},"upstreams":[
 {"endpoint":"10.0.0.11:6443","state":"ready","reason":"","sources":["gossip","load_balancer"],"rtt_ms":0.4123,"rtt_via_peer_ms":0.52,"connections":3,"preferred":true,"eligible":true,
-"readiness_unknown":false,"lacks_http2":false,"last_resort":false,"state_s":3,"unready_s":0},
+"unsigned":false,"clients_stay":false,"readiness_unknown":false,"lacks_http2":false,"last_resort":false,"state_s":3,"unready_s":0},
 {"endpoint":"10.0.0.12:6443","state":"down","reason":"refused","eligible":false,"sources":["cache"],"rtt_ms":null,"connections":0,"preferred":false,
-"readiness_unknown":false,"lacks_http2":false,"last_resort":false,"state_s":3,"unready_s":0}],
-"peers":[{"name":"cp1","endpoints":["10.0.0.11:6443"],"keys":[],"role":"control-plane","version":"0.1.0","signing_keyring":true,"apiserver":"ready","address":"10.0.0.11:7447","alive":true,"new":1},
-{"name":"w2","endpoints":[],"keys":[],"role":"worker","version":"0.1.0","signing_keyring":false,"address":"10.0.0.21:7447","alive":false,"away_s":30.0}]}"#;
+"unsigned":false,"clients_stay":false,"readiness_unknown":false,"lacks_http2":false,"last_resort":false,"state_s":3,"unready_s":0}],
+"peers":[{"name":"cp1","endpoints":["10.0.0.11:6443"],"keys":[],"role":"control-plane","version":"0.1.0","pause_generation":0,"signing_keyring":true,"apiserver":"ready","address":"10.0.0.11:7447","alive":true,"new":1},
+{"name":"w2","endpoints":[],"keys":[],"role":"worker","version":"0.1.0","pause_generation":0,"signing_keyring":false,"address":"10.0.0.21:7447","alive":false,"away_s":30.0}]}"#;
 
 #[test]
 fn status_lists_endpoints_by_rank() {

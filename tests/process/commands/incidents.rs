@@ -1,10 +1,16 @@
 //! `prismesh events`, `pause` and `resume` in a cluster of agents that are run by hand.
 
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
+use std::path::Path;
+use std::{fs, io};
+
 use lab::cluster::{Cluster, ClusterConfig};
 use lab::fault::{Fault, Target};
+use lab::process::shell;
 use lab::watcher::Watcher;
 use serde_json::Value;
 
+use crate::support::gossip_cluster::{CONTROL_PLANE, control_plane_agent};
 use crate::support::*;
 
 /// Runs a command that asks the admin port of a node.
@@ -133,5 +139,75 @@ async fn a_pause_spares_the_clients_of_a_hung_apiserver_and_the_events_tell_all(
         !succeeded && text.contains("ask a control-plane node"),
         "{text}"
     );
+    Ok(())
+}
+
+/// Starts a control-plane agent and its apiserver. `prepare` gets the agent's state directory first.
+async fn lone_node(
+    env: &TestEnv,
+    prepare: impl FnOnce(&Path) -> io::Result<()>,
+) -> Result<(Agent, Process)> {
+    env.create_keyring()?;
+    let directory = env.path("first-state");
+    fs::DirBuilder::new().mode(0o700).create(&directory)?;
+    prepare(&directory)?;
+    let apiserver = env.start_apiserver(11).await?;
+    let agent = control_plane_agent(env, "first", CONTROL_PLANE, 11);
+    let agent = agent.start_ready(&[11]).await?;
+    let listens = async || directory.join("socket").exists();
+    agent
+        .wait_until("it listens", START_TIMEOUT, listens)
+        .await?;
+    Ok((agent, apiserver))
+}
+
+/// The command's output in one line.
+fn order_alone(env: &TestEnv, command: &[&str]) -> Result<String> {
+    let directory = env.path("first-state").display().to_string();
+    let (_, text) = run_prismesh(&[command, &["--state-dir", &directory]].concat())?;
+    Ok(Vec::from_iter(text.split_whitespace()).join(" "))
+}
+
+#[tokio::test]
+async fn an_order_that_cannot_be_saved_is_reported() -> Result<()> {
+    let env = TestEnv::new().await?;
+    let (agent, _apiserver) = lone_node(&env, |_| Ok(())).await?;
+    let is_saved = async || {
+        let text = order_alone(&env, &["pause", "--for", "2H"]).unwrap_or_default();
+        text.contains("paused for 2 h") && !text.contains("saved")
+    };
+    agent
+        .wait_until("a pause is saved", START_TIMEOUT, is_saved)
+        .await?;
+    // Each write then fails, as on a full disk.
+    shell(&format!("prlimit --fsize=0 --pid {}", agent.process.pid()))?;
+    let text = order_alone(&env, &["resume"])?;
+    ensure!(
+        text.contains("resumed") && text.contains("the order is not saved"),
+        "{text}"
+    );
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_cut_file_is_reported_and_a_socket_that_cannot_be_renewed_stays() -> Result<()> {
+    let env = TestEnv::new().await?;
+    let cut = |directory: &Path| {
+        fs::write(directory.join("pause.json"), "{")?;
+        fs::set_permissions(
+            directory.join("pause.json"),
+            fs::Permissions::from_mode(0o600),
+        )
+    };
+    let (agent, _apiserver) = lone_node(&env, cut).await?;
+    agent
+        .wait_for_log(&["WARN", "pause.json", "is damaged"], TIMEOUT)
+        .await?;
+    // A new socket first has this name. Unlike a mode, the obstacle also stops root.
+    fs::create_dir(env.path("first-state/.new"))?;
+    // The renewal is due after 10 s.
+    sleep(secs(13)).await;
+    let text = order_alone(&env, &["pause", "--for", "1h"])?;
+    ensure!(text.contains("paused for 60 min"), "{text}");
     Ok(())
 }

@@ -53,7 +53,7 @@ async fn a_notification_is_repeated_if_the_socket_was_full() -> Result<()> {
 #[tokio::test]
 async fn systemd_shows_the_problems_of_the_root_service() -> Result<()> {
     const REPORT: &str = r#"{"findings": [{"level": "degraded", "reason": "no rules", "remedy": ""}],
-        "counts": {"bypass_resets": 0, "lost_resets": 0, "rule_repairs": 0, "conntrack_repairs": 0}}"#;
+        "version": "0", "counts": {"bypass_resets": 0, "lost_resets": 0, "rule_repairs": 0, "conntrack_repairs": 0}}"#;
     let env = TestEnv::new().await?;
     std::fs::create_dir(env.path("prismesh-root"))?;
     let config = env.write("prismesh-root/agent.yaml", "max-connections: 100\n")?;

@@ -145,6 +145,64 @@ async fn removing_a_ca_takes_its_endpoints_out_of_use_and_resets_nothing() -> Re
 }
 
 #[tokio::test]
+async fn a_restart_with_a_wrong_ca_neither_loses_the_baseline_nor_trusts_the_list() -> Result<()> {
+    let setup = Setup::start().await?;
+    let env = &setup.env;
+    let _relay = env.start_apiserver(13).await?;
+    let with_list = |host: u8| {
+        let former = env.endpoint(14).to_string();
+        let agent = setup.agent().node("worker", WORKER);
+        agent
+            .flag("--service-endpoint", env.endpoint(host).to_string())
+            .flag("--former-service-endpoint", former)
+    };
+    let saved =
+        || std::fs::read_to_string(env.path("worker-state/learnt.json")).unwrap_or_default();
+    let has_saved = async |host: u8| saved().contains(&env.endpoint(host).to_string());
+    setup.trust(&[&env.ca])?;
+    let mut agent = with_list(11).start_ready(&[11]).await?;
+    agent
+        .wait_until("a baseline is saved", TIMEOUT, async || has_saved(11).await)
+        .await?;
+    agent.stop().await?;
+    let before = saved();
+
+    setup.trust(&[&setup.second_ca])?;
+    let mut agent = with_list(13).start().await?;
+    agent
+        .wait_for_state(env.endpoint(13), "down", START_TIMEOUT)
+        .await?;
+    setup.trust(&[&env.ca])?;
+    agent.reload(RELOADED).await?;
+    for host in [11, 13] {
+        agent
+            .wait_for_state(env.endpoint(host), "ready", START_TIMEOUT)
+            .await?;
+    }
+    let relay = agent
+        .upstream(env.endpoint(13))
+        .await?
+        .context("no relay")?;
+    ensure!(
+        relay["unsigned"] == true && saved() == before,
+        "{relay}: {}",
+        saved()
+    );
+    agent.stop().await?;
+
+    // In another cluster, the CA verifies an apiserver.
+    setup.trust(&[&setup.second_ca])?;
+    let agent = with_list(12).start_ready(&[12]).await?;
+    agent
+        .wait_until("a new baseline is saved", TIMEOUT, async || {
+            has_saved(12).await
+        })
+        .await?;
+    ensure!(!has_saved(11).await);
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_rotation_of_the_ca_under_load_fails_and_delays_no_client() -> Result<()> {
     let setup = Setup::start().await?;
     let env = &setup.env;

@@ -62,13 +62,18 @@ pub struct Source {
 
 impl Source {
     /// The plan, and its name.
+    #[expect(clippy::print_stderr, reason = "a command-line program")]
     fn read(&self) -> Result<(String, Plan)> {
         let Some(file) = &self.cluster else {
             let number = self.random.unwrap_or_default();
             return Ok((format!("random-{number}"), random::plan(number)));
         };
         let name = file.file_stem().unwrap_or_default().to_string_lossy();
-        Ok((name.into_owned(), Plan::read(file)?))
+        let plan = Plan::read(file)?;
+        if plan.cluster.nodes.iter().any(|group| group.first_release) {
+            eprintln!("warning: `first-release` has no effect: all nodes run this build");
+        }
+        Ok((name.into_owned(), plan))
     }
 }
 

@@ -41,7 +41,7 @@ impl Record<'_> {
     fn has_heard(&self, node: MachineId, order: &Order, by: Ms) -> bool {
         let talks = |one, other, from, to| {
             let passes = |state: &State| gossips(state, one, other);
-            self.are_current(one, other) && self.history.throughout(from, to, passes)
+            self.history.throughout(from, to, passes)
         };
         let heard = order.at + ORDER_TIME;
         let hears_at_once = |node| {
@@ -72,7 +72,6 @@ impl Record<'_> {
             .iter()
             .rposition(|order| self.has_heard(node, order, from));
         let mut possible = orders.iter().skip(newest_heard.unwrap_or(0));
-        !self.nodes[node].is_first_release
-            && possible.any(|order| order.at <= to && from < order.end + ORDER_TIME)
+        possible.any(|order| order.at <= to && from < order.end + ORDER_TIME)
     }
 }

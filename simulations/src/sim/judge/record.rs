@@ -237,16 +237,10 @@ impl Record<'_> {
         from: Ms,
         to: Ms,
     ) -> bool {
-        self.are_current(node, apiserver)
-            && self.history.throughout(from, to, |state| {
-                gossips(state, node, apiserver)
-                    && Condition::of(state, node, apiserver) != Condition::Dead
-            })
-    }
-
-    /// Whether figures of CPU and orders to pause can pass between both nodes.
-    pub(super) fn are_current(&self, one: MachineId, other: MachineId) -> bool {
-        !self.nodes[one].is_first_release && !self.nodes[other].is_first_release
+        self.history.throughout(from, to, |state| {
+            gossips(state, node, apiserver)
+                && Condition::of(state, node, apiserver) != Condition::Dead
+        })
     }
 
     /// Whether the node can find this apiserver without its saved state, and without hearing of it

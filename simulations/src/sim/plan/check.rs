@@ -234,11 +234,6 @@ fn check_step(plan: &Plan, step: &Step) -> Result<()> {
                 machines.is_subset(&plan.cluster.control_planes()),
                 "only a control-plane node can order a pause"
             );
-            let nodes = plan.cluster.expand();
-            ensure!(
-                machines.iter().all(|id| !nodes[*id].is_first_release),
-                "a node with `first-release` cannot order a pause"
-            );
             ensure!(
                 step.lasts.is_none() && step.at >= START_TIME,
                 "a pause has `for` instead of `lasts`, and begins after {}",

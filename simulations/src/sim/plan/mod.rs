@@ -9,6 +9,7 @@ use lab::span::{self, Span};
 use prismesh::internal::config::MAX_FILE_BYTES;
 use prismesh::internal::text::decode;
 use prismesh::internal::world::real::read_file;
+use prismesh::internal::yaml;
 use serde::{Deserialize, Serialize};
 
 use crate::sim::model::state::{EtcdTopology, MachineId, Mode, Ms, Traffic};
@@ -131,7 +132,7 @@ pub(crate) struct NodeGroup {
     /// Whether the nodes run an apiserver.
     pub(crate) control_plane: bool,
     pub(crate) zone: u8,
-    /// Whether the nodes gossip as version 0.1.0-rc.1 does.
+    /// Has no effect, but stored scenarios may have it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) first_release: bool,
 }
@@ -153,7 +154,6 @@ impl Default for NodeGroup {
 pub(crate) struct Node {
     pub(crate) name: String,
     pub(crate) is_control_plane: bool,
-    pub(crate) is_first_release: bool,
     pub(crate) zone: u8,
 }
 
@@ -328,7 +328,6 @@ impl Cluster {
                 nodes.push(Node {
                     name: format!("{prefix}-{count}"),
                     is_control_plane: group.control_plane,
-                    is_first_release: group.first_release,
                     zone: group.zone,
                 });
             }
@@ -384,7 +383,8 @@ impl Cluster {
     /// The age from which `config` lets the agents rebalance a connection, in ms; [`None`] for
     /// never. An agent reports the errors in that text.
     pub(crate) fn rebalance_after(&self) -> Option<Ms> {
-        let config: serde_json::Value = serde_saphyr::from_str(&self.config).unwrap_or_default();
+        let config: serde_json::Value =
+            serde_saphyr::from_str_with_options(&self.config, yaml::options()).unwrap_or_default();
         if config["evict"] == false || config["evict"] == "false" {
             return None;
         }
@@ -400,7 +400,8 @@ impl Plan {
 
     fn parse(text: &str) -> Result<Plan> {
         // Stored scenarios may quote numbers and booleans.
-        let options = serde_saphyr::options! { with_snippet: false, coerce_quoted_scalars: true };
+        let mut options = yaml::options();
+        options.coerce_quoted_scalars = true;
         let plan: Plan = serde_saphyr::from_str_with_options(text, options).map_err(explain)?;
         check::check(&plan).map_err(|error| check::add_line(error, text))?;
         Ok(plan)
@@ -473,7 +474,7 @@ lasts: 60s
 
     #[test]
     fn the_scenarios_of_a_release_keep_all_their_values() {
-        for name in ["full", "defaults"] {
+        for name in ["full", "defaults", "pauses"] {
             let texts = |ending| lab::samples::texts(&format!("scenarios/{name}.{ending}"));
             for (text, values) in texts("yaml").iter().zip(texts("json")) {
                 lab::samples::assert_keeps(&values, &Plan::parse(text).unwrap());

@@ -7,14 +7,13 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use prismesh::internal::agent::{Agent, Handover, Sockets};
 use prismesh::internal::config::Sources;
-use prismesh::internal::gossip::{Cipher, Keyring};
+use prismesh::internal::gossip::Keyring;
 use prismesh::internal::world::{Clock, Datagram, Net, World};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::sim::model::mutator::Mutator;
-use crate::sim::model::programs::first_release::FirstRelease;
 use crate::sim::model::programs::prober::SimProber;
 use crate::sim::model::programs::{cpu_sampler, root_service};
 use crate::sim::model::state::{PROXY, ProcessState, RunId};
@@ -43,8 +42,6 @@ pub(super) struct Service {
     pub(super) host: Host,
     pub(super) config: String,
     pub(super) keyring: Keyring,
-    /// The cipher for [`FirstRelease`], if the node gossips as that version does.
-    pub(super) first_release: Option<Arc<Cipher>>,
 }
 
 impl Service {
@@ -108,10 +105,7 @@ impl Service {
             gossip: None,
         };
         if let Some(gossip) = &config.gossip {
-            let mut socket = host.bind(gossip.listen.addr).await?;
-            if let Some(cipher) = self.first_release.clone() {
-                socket = Box::new(FirstRelease { socket, cipher });
-            }
+            let socket = host.bind(gossip.listen.addr).await?;
             sockets.gossip = Some((socket, self.keyring.clone()));
         }
         let phase = Duration::from_millis(rand::random_range(0..1024));

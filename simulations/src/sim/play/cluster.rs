@@ -2,10 +2,9 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::sync::Arc;
 
 use anyhow::Result;
-use prismesh::internal::gossip::{Cipher, Keyring};
+use prismesh::internal::gossip::Keyring;
 use rand::RngExt as _;
 use serde_json::json;
 use tokio::sync::mpsc;
@@ -106,7 +105,6 @@ impl LiveCluster {
         let cluster = &job.plan.cluster;
         let signing = Keyring::random();
         let verify_only = Keyring::parse(signing.verify_only_text().as_bytes())?;
-        let cipher = Arc::new(Cipher::new(&signing, CLUSTER));
         let gossip_address = |seed| SocketAddr::new(address(seed), GOSSIP_PORT);
         let mut shared = json!({
             "cluster": CLUSTER,
@@ -149,7 +147,6 @@ impl LiveCluster {
                 // The file's lines come first, so that an error has their numbers.
                 config: format!("{}\n{lines}", cluster.config),
                 keyring: if is_member { &signing } else { &verify_only }.clone(),
-                first_release: node.is_first_release.then(|| cipher.clone()),
             };
             let (sender, commands) = mpsc::unbounded_channel();
             self.agents.push(sender);

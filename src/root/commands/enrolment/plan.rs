@@ -16,7 +16,7 @@ use crate::root::keys::store;
 use crate::root::kubernetes::objects::Objects;
 use crate::root::kubernetes::{
     APISERVER_NAME, Cause, Client, Kubeconfig, TransportError, cluster_info, is_anonymous,
-    is_of_api, is_refused,
+    is_of_api, is_refused, rights,
 };
 use crate::root::node::clients::{Process, is_same_file, kubelet_file};
 use crate::root::node::installers::kubelet_kubeconfig;
@@ -40,6 +40,8 @@ pub(super) struct Plan {
     /// Whether the apiservers refuse anonymous health probes. `enable` checks this so that the
     /// agent has a token from its first start.
     needs_token: bool,
+    /// The cluster's probe token, if it is known to have no further rights.
+    probe_token: Option<String>,
 }
 
 impl Plan {
@@ -118,7 +120,18 @@ impl Plan {
         let listed: Vec<_> = cluster.listed.iter().copied().collect();
         let name = cluster.verified_name().unwrap_or(APISERVER_NAME.to_owned());
         let needs_token = probe_token::is_needed(&kubeconfig.ca, &name, &listed).await;
+        // The root service repeats this review, and reports its result.
+        let mut probe_token = None;
+        if let Some(token) = objects.probe_token() {
+            let own = cluster
+                .with_verified_name(&kubeconfig)
+                .via(options.apiserver);
+            if let Ok(None) = rights::excess(&token, own, &listed).await {
+                probe_token = Some(token);
+            }
+        }
         let plan = Plan {
+            probe_token,
             needs_token: needs_token.unwrap_or(false),
             node,
             operator,
@@ -188,6 +201,7 @@ impl Plan {
         let publisher = Publisher {
             client: &self.client,
             node: &self.node,
+            has_apiserver: self.cluster.has_apiserver(&self.operator),
             cluster: self.operator.cluster.as_deref(),
             is_dry_run: options.dry_run,
         };
@@ -233,13 +247,13 @@ impl Plan {
 
     /// The gossip keys from the cluster's Secret. If the Secret is missing or unusable, returns
     /// those from this node's copy on disk.
-    fn secret(&self) -> Option<Shared> {
+    fn secret(&self) -> Result<Option<Shared>> {
         if let Some(secret) = &self.objects.secret
             && let Ok(shared) = store::usable(secret, &self.node)
         {
-            return shared;
+            return Ok(shared);
         }
-        store::copy().ok().flatten()
+        store::copy_unless_damaged()
     }
 
     /// The files that `enable` writes for the root service.
@@ -248,15 +262,15 @@ impl Plan {
             (File::Ca, Some(self.kubeconfig.ca.clone())),
             (
                 File::Secret,
-                self.secret().as_ref().map(Shared::to_json).transpose()?,
+                self.secret()?.as_ref().map(Shared::to_json).transpose()?,
             ),
             (File::Cluster, Some(self.cluster.to_json()?)),
         ];
         if self.needs_token {
             files.push((File::NeedsToken, Some(Vec::new())));
         }
-        if let Some(token) = self.objects.probe_token() {
-            files.push((File::ProbeToken, Some(token)));
+        if let Some(token) = &self.probe_token {
+            files.push((File::ProbeToken, Some(token.clone().into())));
         }
         if !self.node.has_credentials() {
             files.extend([(File::Joined, None), (File::ProbeToken, None)]);
@@ -275,7 +289,7 @@ impl Plan {
     /// The root service would reject the operator's config file.
     pub(super) async fn changed_files(&self) -> Result<FileContents> {
         let mut member = reconcile::membership(&self.node, self.cluster.clone())?;
-        member.secret = self.secret();
+        member.secret = self.secret()?;
         member.ca.clone_from(&self.kubeconfig.ca);
         let agent = Account::if_created()?.unwrap_or_default();
         let desired = desired(reconcile::observe(Node::Member(member.into())).await);

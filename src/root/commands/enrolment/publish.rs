@@ -45,6 +45,7 @@ const READ: [[&str; 4]; 6] = [
 pub(super) struct Publisher<'a> {
     pub(super) client: &'a Client,
     pub(super) node: &'a Enrolment,
+    pub(super) has_apiserver: bool,
     /// The operator's `cluster` setting. Used as the cluster's name only when the first keys are
     /// generated.
     pub(super) cluster: Option<&'a str>,
@@ -95,7 +96,7 @@ impl Publisher<'_> {
     /// The content that the Secret should have. Returns `old` unchanged if this node lacks the
     /// service-account key, without which it can neither encrypt nor check the keyring.
     fn content(&self, old: &Secret) -> Result<Secret> {
-        let Some(key) = store::sealing_key(self.node)? else {
+        let Some(key) = store::key_for_writing(self.node, self.has_apiserver)? else {
             return Ok(old.clone());
         };
         let repaired = store::repaired(old, &key).context(

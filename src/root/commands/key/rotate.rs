@@ -21,7 +21,7 @@ use crate::root::commands::POLL_INTERVAL;
 use crate::root::keys::secret::SealingKey;
 use crate::root::keys::store::{self, SecretStore};
 use crate::root::kubernetes::{Client, Kubeconfig, Stored};
-use crate::root::node::state::{Enrolment, agent_status};
+use crate::root::node::state::{Enrolment, File, agent_status, read_settings};
 use crate::root::node::user::check_is_root;
 use crate::world::real::runtime;
 
@@ -51,10 +51,13 @@ impl Rotate {
     }
 
     async fn rotate(&self, node: &Enrolment) -> Result<(), Failure> {
-        let key = store::sealing_key(node)?.context("run this command on a control-plane node")?;
+        let cluster = Cluster::last_known()?;
+        let has_apiserver = cluster.has_apiserver(&read_settings(&File::Accepted.path())?);
+        let key = store::key_for_writing(node, has_apiserver)?
+            .context("run this command on a control-plane node")?;
         let own = Kubeconfig::of(&node.access)?;
         let admin = own.administrator(self.admin_kubeconfig.as_deref())?;
-        let client = Client::new(&admin, &Cluster::last_known()?.apiservers())?;
+        let client = Client::new(&admin, &cluster.apiservers())?;
         let store = SecretStore::new(&client, &node.access);
         let secret = store.get().await?;
         store::check_can_change(&secret, &store.name).context(store::remedy(node))?;

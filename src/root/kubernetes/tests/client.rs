@@ -168,10 +168,11 @@ async fn a_watch_starts_in_the_cache_and_skips_what_is_older_than_the_read() {
 
 #[test]
 fn a_token_that_cannot_be_renewed_without_a_thread_is_an_error() {
-    let expired = r#"{"status": {"token": "a", "expirationTimestamp": "2000-01-01T00:00:00Z"}}"#;
-    let exec = json!({"command": "echo", "args": [expired]});
+    let expired = r#"{"token":"a","expiry":"2000-01-01T00:00:00Z"}"#;
+    let command = json!({"cmd-path": "echo", "cmd-args": expired, "token-key": "{.token}", "expiry-key": "{.expiry}"});
+    let provider = json!({"name": "gcp", "config": command});
     let mut config = config("127.0.0.1:1");
-    config.config.auth_info.exec = Some(serde_json::from_value(exec).unwrap());
+    config.config.auth_info.auth_provider = Some(serde_json::from_value(provider).unwrap());
     // No thread with such a stack can start.
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_all().thread_stack_size(1 << 60).build();

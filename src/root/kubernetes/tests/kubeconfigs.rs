@@ -338,6 +338,50 @@ async fn a_path_in_the_url_precedes_that_of_each_request() {
     );
 }
 
+/// Sends two requests with each of two clients, whose program gives this `status`. Returns the last request,
+/// and what the program was told in each of its runs.
+async fn runs_of_program(site: &Site, status: &serde_json::Value) -> (String, Vec<String>) {
+    let [path, log] = ["kubeconfig", "runs"].map(|name| site.directory.path().join(name));
+    let script = r#"echo "$KUBERNETES_EXEC_INFO" >>"$0"; printf %s "$1""#;
+    let output = json!({"status": status}).to_string();
+    let exec = json!({"command": "sh", "args": ["-c", script, log, output]});
+    let file = site.fill(&CLEAN.replace(USER, "PROGRAM"));
+    fs::write(&path, file.replace("PROGRAM", &format!("exec: {exec}"))).unwrap();
+    fs::write(&log, "").unwrap();
+    let kubeconfig = Kubeconfig::read_attended(&path).unwrap();
+    for _ in 0..2 {
+        let client = Client::new(&kubeconfig, &[]).unwrap();
+        for _ in 0..2 {
+            let request = hyper::Request::get("/version").body(Vec::new()).unwrap();
+            client.kube.request_text(request).await.unwrap();
+        }
+    }
+    let runs = fs::read_to_string(log).unwrap();
+    let last = site.server.requests().pop().unwrap();
+    (last, runs.lines().map(str::to_owned).collect())
+}
+
+#[tokio::test]
+async fn a_program_runs_once_until_its_credentials_expire() {
+    let site = Site::new().await;
+    let pem = fs::read_to_string(site.directory.path().join("pki/client.pem")).unwrap();
+    let until = |year: u32| json!({"token": "SECRET", "expirationTimestamp": format!("{year}-01-01T00:00:00Z")});
+    let certificate = json!({"clientCertificateData": pem, "clientKeyData": pem});
+    let both = json!({"clientCertificateData": pem, "clientKeyData": pem, "token": "SECRET"});
+    let has_terminal = std::io::IsTerminal::is_terminal(&std::io::stdin());
+    for (status, request, count) in [
+        (json!({"token": "SECRET"}), WITH_TOKEN, 1),
+        (until(2100), WITH_TOKEN, 1),
+        (until(2000), WITH_TOKEN, 6),
+        (certificate, WITH_CERTIFICATE, 1),
+        (both, "/version certificate Bearer SECRET", 1),
+    ] {
+        let (last, runs) = runs_of_program(&site, &status).await;
+        assert_eq!((last.as_str(), runs.len()), (request, count), "{status}");
+        assert!(runs[0].contains(&format!(r#""interactive":{has_terminal}"#)));
+    }
+}
+
 #[test]
 fn only_a_regular_file_of_limited_size_is_read() {
     let directory = tempfile::tempdir().unwrap();

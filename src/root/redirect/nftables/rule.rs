@@ -36,6 +36,8 @@ pub(crate) enum Field {
     Protocol,
     /// The owner of the socket. A rule with this field does not match a packet without a socket.
     User,
+    /// The socket's `SO_PRIORITY`.
+    Priority,
     TcpFlags,
     Ip(HeaderSide),
     Port(HeaderSide),
@@ -172,6 +174,7 @@ impl Rule {
         match field {
             Field::Protocol => self.meta(NFT_META_L4PROTO),
             Field::User => self.meta(NFT_META_SKUID),
+            Field::Priority => self.meta(NFT_META_PRIORITY),
             Field::TcpFlags => self.payload(NFT_REG_1, NFT_PAYLOAD_TRANSPORT_HEADER, TCP_FLAGS),
             Field::Ip(side) => {
                 let bytes = match (side, self.is_ipv4) {

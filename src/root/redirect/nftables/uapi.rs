@@ -109,6 +109,7 @@ pub(super) const NFTA_PAYLOAD_BASE: u16 = 2;
 pub(super) const NFTA_PAYLOAD_OFFSET: u16 = 3;
 pub(super) const NFTA_PAYLOAD_LEN: u16 = 4;
 
+pub(super) const NFT_META_PRIORITY: u32 = 2;
 pub(super) const NFT_META_OIF: u32 = 5;
 pub(super) const NFT_META_SKUID: u32 = 10;
 pub(super) const NFT_META_L4PROTO: u32 = 16;

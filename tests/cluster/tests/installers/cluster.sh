@@ -39,10 +39,11 @@ create_pod() {
 }
 
 # apiservers PORT FLAG...: restarts the apiservers and the load balancer, unless they run with these arguments.
+# The variable `authorization` can replace their mode of authorization.
 apiservers() {
     port=$1 endpoint=10.88.0.10:$1
-    [[ ${running-} != "$*" ]] || return 0
-    running=$*
+    [[ ${running-} != "$* ${authorization-}" ]] || return 0
+    running="$* ${authorization-}"
     kubeconfig admin "10.88.0.12:$port" >admin.conf
     each "$control_planes" start_apiserver "${@:2}"
     start_unit lb tokens kube-controller-manager --kubeconfig /shared/admin.conf --controllers serviceaccount-token-controller \
@@ -59,7 +60,7 @@ start_apiserver() {
     start_unit "$1" apiserver kube-apiserver --etcd-servers http://10.88.0.10:2379 --advertise-address "$(address "$1")" --secure-port "$port" \
         --tls-cert-file /shared/apiserver.crt --tls-private-key-file /shared/apiserver.key --client-ca-file /shared/ca.crt \
         --service-account-{,signing-}key-file=/shared/sa.key --service-account-issuer https://kubernetes.default.svc \
-        --service-cluster-ip-range 10.96.0.0/16 --authorization-mode Node,RBAC --enable-admission-plugins NodeRestriction \
+        --service-cluster-ip-range 10.96.0.0/16 --authorization-mode "${authorization-Node,RBAC}" --enable-admission-plugins NodeRestriction \
         --enable-bootstrap-token-auth --token-auth-file /shared/tokens.csv "${@:2}"
     within 180 curl --fail --cacert ca.crt --cert admin.crt --key admin.key "https://$(address "$1"):$port/readyz"
 }

@@ -81,6 +81,56 @@ vagrant() {
     each "$nodes" on ip link delete nat
 }
 
+# join_old_subnet MACHINE: gives the machine its address in 10.90.0.0/24.
+join_old_subnet() {
+    on "$1" "ip link add old up type vxlan id 90 dstport 4790; ip address add $(address "$1" | sed s/88/90/)/24 dev old
+        for host in 10 11 12 21; do bridge fdb append 00:00:00:00:00:00 dev old dst 10.88.0.\$host; done"
+}
+
+# move_cluster COMMAND...: enables the nodes in the old subnet, and starts them in the usual one. The command corrects the ConfigMaps.
+move_cluster() {
+    local node old
+    apiservers 6443
+    running=''
+    each "$nodes" on rm -f /var/lib/prismesh/learnt.json
+    each "lb $nodes" join_old_subnet
+    certificate old /CN=kube-apiserver -CA ca.crt -CAkey ca.key -addext basicConstraints=CA:false \
+        -addext "subjectAltName=$(printf 'IP:%s,' 10.{88,90}.0.{11,12} 10.90.0.10)DNS:kubernetes,DNS:kubernetes.default.svc"
+    endpoint=10.90.0.10:6443
+    for node in $control_planes; do
+        old=$(address "$node" | sed s/88/90/)
+        start_apiserver "$node" --advertise-address "$old" --tls-cert-file=/shared/old.crt --tls-private-key-file=/shared/old.key
+        kubeadm_node "$node" "$old:6443"
+    done
+    kubeadm_node worker-1
+    publish_for_kube_proxy $endpoint
+    publish_cluster_info $endpoint
+    within 60 prints ' 10.90.0.11:6443,10.90.0.12:6443 ' kubectl get endpoints kubernetes
+    enable_nodes_with
+
+    each "$nodes" on systemctl stop prismesh.socket prismesh prismesh-root
+    each "lb $nodes" on ip link delete old
+    apiservers 6443
+    within 60 lacks 10.90 kubectl get endpoints kubernetes
+    each "$nodes" kubeadm_node
+    quietly kubectl -n kube-system delete configmap kube-proxy
+    "$@"
+    each "$nodes" on systemctl start prismesh
+}
+
+other-subnet() {
+    step "All machines and the load balancer start in another subnet"
+    move_cluster publish_for_kube_proxy 10.88.0.10:6443
+    each "$nodes" becomes protected
+    outlasts_load_balancer $nodes
+
+    step "Without kube-proxy, only cluster-info names the load balancer, and nobody has corrected it"
+    clean_up
+    move_cluster true
+    becomes worker-1 protected
+    outlasts_load_balancer worker-1
+}
+
 silent-name-server() {
     step "The first name server is silent, and there are five search domains"
     kubeadm_layout api.cluster.test:6443

@@ -187,20 +187,69 @@ rke2() {
     rancher rke2 6443
 }
 
-microk8s() {
-    step "MicroK8s: a local proxy, and files that a group can write"
+# microk8s_layout FLAG...: the flags are those of the apiservers. A worker keeps the key that its installation has made.
+microk8s_layout() {
     local data=/var/snap/microk8s/1
-    apiservers 16443
+    apiservers 16443 "$@"
     for node in $nodes; do
         kubeconfig "$node" 127.0.0.1:16443 | put "$node" $data/credentials/kubelet.config
+        put "$node" $data/certs/ca.crt <ca.crt
         if [[ $node == cp-* ]]; then
             kubeconfig admin 127.0.0.1:16443 | put "$node" $data/credentials/client.config
             put "$node" $data/certs/serviceaccount.key <sa.key
+        else
+            openssl genrsa -traditional 2048 | put "$node" $data/certs/serviceaccount.key
         fi
         on "$node" "ln -s 1 /var/snap/microk8s/current; chgrp -R daemon $data/*; chmod -R ug+rwX,o-rwX $data/*"
     done
     start_local_proxy 16443
+}
+
+microk8s() {
+    step "MicroK8s with RBAC: a local proxy, and files that a group can write"
+    microk8s_layout
     only_pods_gain
+
+    step "A refresh of the snap removes the link 'current', and the node loses nothing"
+    local before
+    before=$(keyrings)
+    each "$nodes" on 'cd /var/snap/microk8s; rm current; cp -a 1 2'
+    each "$nodes" becomes degraded kubelet.config
+    each "$nodes" on systemctl reload prismesh
+    [[ $(keyrings) == "$before" ]]
+    each "$nodes" on ln -s 2 /var/snap/microk8s/current
+    each "$nodes" becomes protected
+    step "The removal of the snap ends the membership"
+    on worker-1 rm -r /var/snap/microk8s
+    becomes worker-1 unprotected 'has left'
+}
+
+has_token() { on "$1" grep -q '^probe-token-data:' $state/agent.yaml; }
+
+has_no_token() { lacks '^probe-token-data:' on "$1" cat $state/agent.yaml; }
+
+no-rbac() {
+    step "MicroK8s without RBAC: the worker is enabled first, and seals no keys"
+    authorization=AlwaysAllow microk8s_layout
+    enables worker-1 degraded --pods
+    each "$control_planes" enables degraded --pods
+    all_gossip
+    enables worker-1 degraded
+    step "No agent gets the token, which is an administrator's"
+    each "$nodes" becomes degraded 'more than probe.*microk8s enable rbac'
+    each "$nodes" has_no_token
+    lacks 'prismesh enable' findings_of worker-1
+
+    step "With RBAC, the agents get it without a command"
+    apiservers 16443 --anonymous-auth=false
+    each "$nodes" becomes protected
+    each "$nodes" has_token
+    step "A role for all service accounts takes it away again"
+    quietly kubectl create clusterrolebinding permissive --clusterrole cluster-admin --group system:serviceaccounts
+    on worker-1 systemctl restart prismesh-root
+    becomes worker-1 degraded 'more than probe'
+    within 30 has_no_token worker-1
+    quietly kubectl delete clusterrolebinding permissive
 }
 
 # The refusal comes with and without an administrator, and creates no object.

@@ -15,6 +15,7 @@ use crate::support::*;
 mod counts;
 mod distrust;
 mod node;
+mod stale_service;
 
 const POD: &str = "cni-1";
 

@@ -8,7 +8,6 @@ use super::wire;
 
 pub(crate) mod client;
 pub(crate) mod cpu_sampler;
-pub(crate) mod first_release;
 pub(crate) mod load_balancer;
 pub(crate) mod prober;
 pub(crate) mod root_service;

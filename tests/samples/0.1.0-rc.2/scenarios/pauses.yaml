@@ -1,4 +1,4 @@
-# An upgrade is half done. The upgraded nodes obey a pause, and report what it holds back. The others go on evicting, and report nothing.
+# The keys and faults that the first release lacks.
 cluster:
   nodes:
     - {control-plane: true, count: 2}
@@ -14,5 +14,6 @@ steps:
   - {at: 25s, lasts: 20s, apiserver: {of: cp-2, mode: hung}}
   - {at: 48s, agent-restart: {of: [cp-3, old-1, worker-1]}}
   - {at: 62s, pause: {of: cp-2, for: 0}}
+  - {at: 64s, lasts: 2s, heavy-client: {of: worker-2, percent: 40}}
   - {at: 68s, lasts: 20s, apiserver: {of: cp-3, mode: hung}}
 lasts: 95s
