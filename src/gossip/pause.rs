@@ -9,10 +9,11 @@
 //! - **An age is measured** by clocks that only run while an agent does. Such an age can be too low, and
 //!   never too high. So the highest one is right.
 //! - **A restarted agent estimates** the age with its wall clock, until a control-plane node tells it a
-//!   measured one. Only a node that has not heard of the order takes over an estimate.
+//!   measured one, or an estimate that agrees. Two clocks that agree count as a measurement.
+//! - **One node's estimate is news** only if it makes its order the later one, or pauses a node that has none.
 //! - **A generation counts seconds:** it is that of the previous order, plus its measured age. So of two
-//!   orders on both sides of a partition, the later one wins. Before the first order, nodes have the
-//!   generation 0, whose age begins with the first agent.
+//!   orders on both sides of a partition, the later one wins, unless its whole side has restarted since. Before the
+//!   first order, nodes have the generation 0, whose age begins with the first agent.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -25,6 +26,8 @@ pub(crate) const MAX_PAUSE: Duration = Duration::from_hours(24);
 const LAST_TIMED_GENERATION: u32 = u32::MAX - (1 << 24);
 /// Ages are rounded down on each hop, so those of two nodes differ by this much without being news.
 const AGE_TOLERANCE_S: u32 = 1;
+/// Estimates agree within this time. The offset of a clock does not matter, only its steps since the save.
+const ESTIMATE_TOLERANCE_S: u32 = 60;
 
 /// An order in gossip and on disk. The generation 0 means that there is none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,6 +47,14 @@ impl PauseOrder {
     pub(crate) fn left(self) -> Duration {
         let lasts = Duration::from_secs(self.lasts_s.into()).min(MAX_PAUSE);
         lasts.saturating_sub(Duration::from_secs(self.age_s.into()))
+    }
+
+    /// Nothing could overrule the last generation. Stored orders have it if a date was beyond 2106.
+    fn beatable(mut self) -> PauseOrder {
+        if self.generation == u32::MAX {
+            self.generation = LAST_TIMED_GENERATION;
+        }
+        self
     }
 
     fn with_age(self, age_s: u32) -> PauseOrder {
@@ -74,10 +85,7 @@ impl Default for Pause {
 impl Pause {
     /// The newest order, with the age that this node goes by.
     pub(crate) fn order(&self, now: Instant) -> PauseOrder {
-        match self.estimated_age_s {
-            Some(age_s) if self.is_estimate(now) => self.aged(now, age_s),
-            _ => self.measured(now),
-        }
+        self.aged(now, self.estimated_age_s.unwrap_or(self.order.age_s))
     }
 
     /// The newest order, with the age that it has at least.
@@ -85,9 +93,9 @@ impl Pause {
         self.aged(now, self.order.age_s)
     }
 
-    /// Whether the age in [`Pause::order`] rests on a wall clock. A measured end needs none.
-    pub(crate) fn is_estimate(&self, now: Instant) -> bool {
-        self.estimated_age_s.is_some() && !self.measured(now).left().is_zero()
+    /// Whether [`Pause::order`] rests on one node's disk and wall clock.
+    pub(crate) fn is_estimate(&self) -> bool {
+        self.estimated_age_s.is_some()
     }
 
     /// The time that the pause still lasts; [`None`] if there is none.
@@ -121,39 +129,56 @@ impl Pause {
 
     /// Takes over the order that an earlier process has saved, `downtime_s` ago by the wall clock.
     pub(crate) fn restore(&mut self, now: Instant, order: PauseOrder, downtime_s: u32) {
-        self.merge(now, order, Some(order.age_s.saturating_add(downtime_s)));
+        let estimated_age_s = order.age_s.saturating_add(downtime_s);
+        // A node's own file also counts if its order has ended, because it tells older orders from news.
+        if self.order.generation == 0 {
+            self.replace(now, order.beatable(), Some(estimated_age_s));
+        } else {
+            self.merge(now, order, Some(estimated_age_s));
+        }
     }
 
-    fn merge(&mut self, now: Instant, mut order: PauseOrder, estimated_age_s: Option<u32>) -> bool {
-        // Nothing could overrule this generation. Stored orders have it if a date was beyond 2106.
-        if order.generation == u32::MAX {
-            order.generation = LAST_TIMED_GENERATION;
-        }
-        let own = self.measured(now);
+    fn merge(&mut self, now: Instant, order: PauseOrder, estimated_age_s: Option<u32>) -> bool {
+        let order = order.beatable();
+        let (own, believed) = (self.measured(now), self.order(now));
+        let estimate = estimated_age_s.map(|age_s| order.with_age(age_s));
         if order.rank() != own.rank() {
-            let is_newer = order.rank() > own.rank();
-            if is_newer {
-                *self = Pause {
-                    at: now,
-                    order,
-                    estimated_age_s,
-                };
+            let is_plausible = |estimate: PauseOrder| match own.generation {
+                0 => !estimate.left().is_zero(),
+                _ => estimate.age_s <= believed.age_s.saturating_add(AGE_TOLERANCE_S),
+            };
+            let is_news = order.rank() > own.rank() && estimate.is_none_or(is_plausible);
+            if is_news {
+                self.replace(now, order, estimated_age_s);
             }
-            return is_newer;
+            return is_news;
         }
 
-        let is_confirmed = self.estimated_age_s.is_some() && estimated_age_s.is_none();
-        if !is_confirmed && order.age_s <= own.age_s.saturating_add(AGE_TOLERANCE_S) {
+        let agrees = |estimate: &PauseOrder| {
+            estimate.age_s.abs_diff(believed.age_s) <= ESTIMATE_TOLERANCE_S
+                || estimate.left().is_zero() && believed.left().is_zero()
+        };
+        let confirmed_age_s = match estimate {
+            _ if !self.is_estimate() => None,
+            None => Some(order.age_s),
+            _ => (estimate.filter(agrees)).map(|estimate| estimate.age_s.min(believed.age_s)),
+        };
+        if confirmed_age_s.is_none() && order.age_s <= own.age_s.saturating_add(AGE_TOLERANCE_S) {
             return false;
         }
-        let age_s = order.age_s.max(own.age_s);
-        let keeps_estimate = self.is_estimate(now) && !is_confirmed;
+        let age_s = confirmed_age_s.unwrap_or(order.age_s).max(own.age_s);
+        let keeps_estimate = self.is_estimate() && confirmed_age_s.is_none();
+        let estimated_age_s = keeps_estimate.then_some(believed.age_s.max(age_s));
+        self.replace(now, own.with_age(age_s), estimated_age_s);
+        !own.left().is_zero()
+    }
+
+    fn replace(&mut self, now: Instant, order: PauseOrder, estimated_age_s: Option<u32>) {
         *self = Pause {
             at: now,
-            order: own.with_age(age_s),
-            estimated_age_s: keeps_estimate.then(|| self.order(now).age_s.max(age_s)),
+            order,
+            estimated_age_s,
         };
-        !own.left().is_zero()
     }
 
     /// Rounds down, or nodes that take over each other's ages would raise them with every exchange.

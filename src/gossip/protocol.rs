@@ -552,7 +552,7 @@ impl GossipProtocol {
             cluster_size: self.live_nodes,
             record: Record {
                 pause: pause.order(now),
-                is_pause_estimate: pause.is_estimate(now),
+                is_pause_estimate: pause.is_estimate(),
                 ..self.own.clone()
             },
             ..Update::default()

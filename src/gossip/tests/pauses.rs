@@ -246,6 +246,63 @@ async fn after_a_restart_of_all_nodes_each_goes_by_its_own_date() {
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
+async fn a_pause_that_has_ended_while_all_nodes_were_off_does_not_return() {
+    let saved = PauseOrder {
+        generation: 7,
+        lasts_s: 2 * HOUR,
+        age_s: 0,
+    };
+    for has_memory in [false, true] {
+        let lan = Lan::new();
+        let nodes = [
+            lan.control_plane(1, &[3]),
+            lan.control_plane(3, &[1]),
+            lan.worker(9, &[1]),
+        ];
+        for (node, days) in nodes.iter().zip([10, 10, 11]) {
+            node.restore(saved, days * 24 * HOUR);
+        }
+        sleep(secs(10)).await;
+        let reverted = lan.control_plane(2, &[1]);
+        if has_memory {
+            let adopt = |pause: &mut Pause| _ = pause.adopt(Instant::now(), saved, false);
+            reverted.pause.send_modify(adopt);
+        } else {
+            reverted.restore(saved, 0);
+        }
+        let new = lan.worker(10, &[2]);
+        for _ in 0..150 {
+            sleep(Duration::from_millis(100)).await;
+            assert!(nodes.iter().all(|node| node.left().is_none()));
+        }
+        assert_eq!((reverted.left(), new.left()), (None, None));
+    }
+}
+
+#[tokio::test(crate = "lab::virtual_time")]
+async fn an_earlier_order_on_one_nodes_disk_overrules_no_later_one() {
+    // The saved order's length and age, and the length of the later order.
+    for (lasts_s, downtime_s, later) in [(2 * HOUR, 30, 0), (0, 240 * HOUR, HOUR), (60, HOUR, HOUR)]
+    {
+        let lan = Lan::new();
+        let nodes = [lan.control_plane(1, &[]), lan.worker(9, &[1])];
+        sleep(secs(5)).await;
+        nodes[0].order(later);
+        let saved = PauseOrder {
+            generation: 2_000_000_000,
+            lasts_s,
+            age_s: 0,
+        };
+        let returned = lan.control_plane(2, &[1]);
+        returned.restore(saved, downtime_s);
+        sleep(secs(15)).await;
+        for node in &nodes {
+            assert_eq!(node.left().is_some(), later > 0, "{saved:?}");
+        }
+    }
+}
+
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_new_node_obeys_the_only_control_plane_node_after_its_restart() {
     let lan = Lan::new();
     let saved = PauseOrder {
@@ -258,10 +315,7 @@ async fn a_new_node_obeys_the_only_control_plane_node_after_its_restart() {
         only.restore(saved, downtime_s);
         let new = lan.worker(9, &[1]);
         sleep(secs(30)).await;
-        assert_eq!(
-            (new.saved().generation, new.left().is_some()),
-            (7, is_paused)
-        );
+        assert_eq!(new.left().is_some(), is_paused);
     }
 }
 
