@@ -62,7 +62,7 @@ impl TokenReview {
                 (cluster.with_verified_name(kubeconfig), cluster.apiservers());
             let excess = match rights::excess(&token, kubeconfig, &apiservers).await {
                 Ok(excess) => excess,
-                Err(_) if File::ProbeToken.read()? == Some(token.clone().into()) => return Ok(()),
+                Err(_) if token == self.token && self.excess.is_none() => return Ok(()),
                 Err(error) => {
                     return Err(error.context("cannot check the rights of the probe token"));
                 }
