@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use jiff::SpanRelativeTo;
 use jiff::fmt::friendly::SpanParser;
 use serde::de::{self, Deserializer, Visitor};
 use serde::{Deserialize, Serialize, Serializer};
@@ -28,7 +29,8 @@ pub fn parse(text: &str) -> Result<Ms, String> {
     if let Ok(ms) = text.parse() {
         return Ok(ms);
     }
-    if let Ok(span) = SpanParser::new().parse_unsigned_duration(text.to_ascii_lowercase())
+    if let Ok(span) = SpanParser::new().parse_span(text.to_ascii_lowercase())
+        && let Ok(span) = span.to_duration(SpanRelativeTo::days_are_24_hours())
         && let Ok(ms) = Ms::try_from(span.as_millis())
     {
         return Ok(ms);
@@ -106,6 +108,7 @@ mod tests {
             ("1.5m", 90_000, "90s"),
             ("1h30m", 5_400_000, "90m"),
             ("2h", 7_200_000, "2h"),
+            ("1D", 86_400_000, "24h"),
             ("7", 7, "7ms"),
             ("0s", 0, "0s"),
         ] {
