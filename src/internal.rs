@@ -78,12 +78,12 @@ pub mod text {
 }
 
 pub mod yaml {
-    pub use crate::support::yaml::options;
+    pub use crate::support::yaml::{OVER_BUDGET, is_over_budget, options};
 }
 
 pub mod world {
     pub use crate::world::{
-        AckState, BoxFuture, Clock, Datagram, DatagramSocket, Listener, Lookup, Net,
+        AckState, BoxFuture, Clock, Datagram, DatagramSocket, Listener, Lookup, Net, Origin,
         PingConnection, PingHandshake, Prober, Received, RemoteEnd, Resolver, Store, Stream,
         WallClock, World,
     };

@@ -31,6 +31,8 @@ cluster:
   # The watches on the connection of each kubelet and of each leader, 1 to 1000. A busy kubelet has 100, and kube-controller-manager 55.
   kubelet-watches: 1
   leader-watches: 1
+  # How agents tell clients apart: each has its `own` cgroup, all have one `shared` cgroup, or the kernel leaves it `unknown`, so that no dial is spared.
+  cgroups: own
   # Streams of `kubectl exec`, watches without events, and clients that read large answers slowly.
   execs: 2
   quiet: 0

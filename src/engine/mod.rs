@@ -532,7 +532,8 @@ impl Engine {
             all[place].standing = monitor.standing;
         }
         let is_starting = self.now < Moment::START + DISCOVERY_TIME;
-        let (routing, scores) = selection::route(all, is_starting, self.settings.discovers);
+        let (mut routing, scores) = selection::route(all, is_starting, self.settings.discovers);
+        routing.holds_resets = self.hold().is_some();
         for (monitor, assessment) in self.monitors.values_mut().zip(all) {
             let mut ranked = routing.upstreams.iter().zip(&scores);
             let found = ranked.find(|(upstream, _)| upstream.endpoint == monitor.endpoint);

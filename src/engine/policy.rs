@@ -46,12 +46,14 @@ pub(crate) const MAX_FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) const MIN_FIRST_BYTE_TIMEOUT_ROUND_TRIPS: u32 = 3;
 /// client-go gives up a handshake after this time (`TLSHandshakeTimeout` in transport/cache.go).
 pub(crate) const CLIENT_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How many permits for the handshakes of bursts a node has if it is near its apiservers.
-pub(crate) const MIN_HANDSHAKE_PERMITS: u32 = 8;
-/// The handshakes of a distant node spend most of their time in the network, where they cost
-/// nothing. So a node has one more permit for this much round trip, up to [`MAX_HANDSHAKE_PERMITS`].
-pub(crate) const ROUND_TRIP_PER_PERMIT: Duration = Duration::from_millis(5);
-pub(crate) const MAX_HANDSHAKE_PERMITS: u32 = 32;
+/// An HTTP/2 connection of this age may carry watches, each of which dials when it is lost.
+pub(crate) const OLD_CONNECTION_AGE: Duration = Duration::from_secs(5);
+/// For this long after such a loss, the client's dials take turns. A reset dial returns after a second,
+/// so this is enough for a client with several transports.
+pub(crate) const REDIAL_TIME: Duration = Duration::from_secs(10);
+/// If a dial has waited this long for its turn, all dials of its client go on. That leaves them half of
+/// [`CLIENT_HANDSHAKE_TIMEOUT`].
+pub(crate) const MAX_REDIAL_WAIT: Duration = Duration::from_secs(5);
 
 // Reports.
 

@@ -12,6 +12,8 @@ pub struct Routing {
     /// Sorted from best to worst. Equally good upstreams, which have the same `group`, are
     /// adjacent.
     pub upstreams: Vec<Upstream>,
+    /// Whether a pause or `evict: false` forbids the proxy to reset surplus dials.
+    pub holds_resets: bool,
 }
 
 /// An endpoint to which the proxy may send clients, with its rank and the timeouts for connecting
@@ -39,8 +41,6 @@ pub struct Upstream {
     /// If the upstream does not answer a ClientHello within this time, the proxy resends the
     /// ClientHello to another upstream.
     pub first_byte_timeout: Duration,
-    /// The proxy's permits for the handshakes of bursts, while this upstream is the best.
-    pub handshake_permits: u32,
     pub sources: Vec<Source>,
 }
 
@@ -65,12 +65,6 @@ impl Routing {
             .iter()
             .take_while(|upstream| upstream.group == 0);
         preferred.map(|upstream| upstream.endpoint)
-    }
-
-    /// How many permits the proxy has for the handshakes of bursts.
-    pub(crate) fn handshake_permits(&self) -> u32 {
-        let best = self.upstreams.first();
-        best.map_or(policy::MIN_HANDSHAKE_PERMITS, |best| best.handshake_permits)
     }
 
     pub(crate) fn available(&self) -> impl Iterator<Item = Endpoint> {
@@ -119,7 +113,8 @@ impl Routing {
 
     /// Whether the rankings differ enough to update the proxy. Small RTT changes are ignored.
     pub(super) fn differs_from(&self, other: &Routing) -> bool {
-        self.upstreams.len() != other.upstreams.len()
+        self.holds_resets != other.holds_resets
+            || self.upstreams.len() != other.upstreams.len()
             || self
                 .upstreams
                 .iter()
@@ -166,7 +161,6 @@ impl Upstream {
             || self.is_available != other.is_available
             || self.has_late_pings != other.has_late_pings
             || self.sources != other.sources
-            || self.handshake_permits != other.handshake_permits
             || is_apart(self.attempt_delay, other.attempt_delay)
             || is_apart(self.first_byte_timeout, other.first_byte_timeout)
             || self.rtt.is_some() != other.rtt.is_some()

@@ -166,14 +166,6 @@ fn attempt_delay(rtt: Option<Duration>) -> Duration {
         .clamp(policy::MIN_ATTEMPT_DELAY, max)
 }
 
-fn handshake_permits(path_rtt: Duration) -> u32 {
-    let for_distance = path_rtt.as_millis() / policy::ROUND_TRIP_PER_PERMIT.as_millis();
-    u32::try_from(for_distance)
-        .unwrap_or(u32::MAX)
-        .saturating_add(policy::MIN_HANDSHAKE_PERMITS)
-        .min(policy::MAX_HANDSHAKE_PERMITS)
-}
-
 fn upstream(candidate: &Candidate, group: u32, is_available: bool) -> Upstream {
     Upstream {
         endpoint: candidate.endpoint,
@@ -195,7 +187,6 @@ fn upstream(candidate: &Candidate, group: u32, is_available: bool) -> Upstream {
             Some(rtt) => first_byte_timeout(rtt),
             None => policy::MAX_FIRST_BYTE_TIMEOUT,
         },
-        handshake_permits: handshake_permits(candidate.path_rtt),
         sources: candidate.sources.clone(),
     }
 }

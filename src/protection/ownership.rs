@@ -195,10 +195,10 @@ mod tests {
             attempt_delay: Duration::ZERO,
             dial_timeout: Duration::ZERO,
             first_byte_timeout: Duration::ZERO,
-            handshake_permits: 0,
             sources: vec![source],
         });
         Routing {
+            holds_resets: false,
             upstreams: upstreams.into(),
         }
     }

@@ -53,6 +53,8 @@ pub(crate) enum DirectionEnd {
 pub(crate) struct Route {
     pub(crate) endpoint: Endpoint,
     pub(crate) is_http2: bool,
+    /// The length of the ClientHello; [`None`] if unknown.
+    pub(crate) hello_bytes: Option<usize>,
     /// The connection was redirected to the proxy but is not meant for this cluster. `endpoint` is
     /// then the address that the client dialled.
     pub(crate) is_passthrough: bool,

@@ -11,12 +11,12 @@
 //! 2. `session` reads the ClientHello. `client_hello` parses it, and `replay_buffer` keeps it.
 //!    If a redirected connection is meant for another server, `passthrough` replaces steps 3 and 4.
 //! 3. `race` dials upstreams (`dial`) and sends the ClientHello to the upstream that connects
-//!    (`attempt`). The first upstream that answers wins. `replay_budget` limits replays, and
-//!    `handshake_limit` the clients of a burst that are in this step at once.
+//!    (`attempt`). The first upstream that answers wins. `replay_budget` limits replays.
+//!    Before this step, `redials` holds back the surplus dials of a client that has lost a connection.
 //! 4. If no upstream is left, the client waits in `wait_queue` until an endpoint answers, and then
 //!    repeats step 3.
 //! 5. `forward` copies bytes in both directions. When the engine requests a failover, `reset` ends
-//!    the affected connections.
+//!    the affected connections. `observer` tells `redials` whether a connection is used, or lost.
 //!
 //! When the agent restarts, each connection pauses at its current step, and the new agent process
 //! resumes it (`handover`).
@@ -36,7 +36,6 @@ use tokio_util::task::TaskTracker;
 use self::accept::HealthPing;
 use self::clients::{Clients, DRAIN_MIN_CONNECTION_AGE};
 use self::handover::ClientConnection;
-use self::handshake_limit::HandshakeLimit;
 use self::replay_budget::ReplayBudget;
 use self::state::ProxyState;
 pub(crate) use self::stats::{DialOutcome, ProxyStats, UpstreamCounts};
@@ -56,9 +55,10 @@ mod dial;
 mod events;
 pub(crate) mod forward;
 pub(crate) mod handover;
-mod handshake_limit;
+mod observer;
 mod passthrough;
 mod race;
+mod redials;
 mod replay_budget;
 mod replay_buffer;
 mod reset;
@@ -109,7 +109,7 @@ impl Proxy {
             events,
             stats: Stats::default(),
             wait_queue: WaitQueue::new(),
-            handshake_limit: HandshakeLimit::default(),
+            redials: Arc::default(),
             replay_budget: ReplayBudget::default(),
             next_turn: usize::from(rand::random::<u16>()).into(),
             clients: Clients::new(max_connections),
@@ -249,7 +249,6 @@ impl Proxy {
         counts.clients = self.shared.clients.open();
         counts.passthrough_open = self.shared.clients.passthrough();
         counts.clients_waiting = self.shared.wait_queue.len();
-        counts.handshake_waits = self.shared.handshake_limit.waits();
         for (endpoint, totals) in self.shared.clients.totals() {
             let upstream = counts.upstreams.entry(endpoint).or_default();
             upstream.open = totals.open;

@@ -112,6 +112,11 @@ impl ReplayBuffer {
         self.hello.offers_http2()
     }
 
+    /// How many bytes the client has sent.
+    pub(super) fn received(&self) -> usize {
+        self.discarded + self.bytes.len()
+    }
+
     pub(super) fn addressee(&self) -> &Addressee {
         self.hello.addressee()
     }

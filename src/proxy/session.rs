@@ -16,8 +16,9 @@ use super::clients::ConnectionPermit;
 use super::dial::Dials;
 use super::forward::{ConnectionStats, ForwardResult, PIPES, Pair};
 use super::handover::{ClientConnection, Route, Side};
-use super::handshake_limit::{MAX_PERMIT_WAIT, Permit, Rank};
+use super::observer::Observer;
 use super::race::{ClientContext, Race, RaceOutcome};
+use super::redials::{Admission, Turn};
 use super::replay_buffer::ReplayBuffer;
 use super::stats::RejectReason;
 use super::{ProxyState, passthrough};
@@ -54,6 +55,7 @@ struct Established {
     route: Route,
     stats: Arc<ConnectionStats>,
     pair: Pair,
+    turn: Option<Turn>,
 }
 
 /// Serves a connection until it ends, or until a restart passes it to the new agent process.
@@ -96,6 +98,7 @@ impl Established {
             route,
             stats: Arc::new(stats),
             pair,
+            turn: None,
         }
     }
 
@@ -105,11 +108,14 @@ impl Established {
         // connections that are not meant for this cluster.
         let _listed =
             (!self.route.is_passthrough).then(|| permit.forwarding(endpoint, stats.clone()));
+        let mut observer = Observer::new(shared, &self.route, stats, self.turn.take());
         let result = tokio::select! {
             // Poll `forward` first, so that a pending reset is carried out before an agent restart
             // pauses the connection.
             biased;
-            result = self.pair.forward(&PIPES, stats) => Some(result),
+            result = self.pair.forward(&PIPES, stats, |cx, client, end| {
+                observer.look(cx, client, stats, end);
+            }) => Some(result),
             () = shared.clients.handover.cancelled() => None,
         };
         match (result, stats.reset_reason()) {
@@ -152,10 +158,11 @@ async fn establish(
         return Some(Established::new(shared, Pair::new(client, upstream), route));
     }
     let (mut buffer, mut client) = (ReplayBuffer::new(client.unsent), client.stream);
+    let mut turn = None;
     let found = tokio::select! {
         biased;
         reason = reset_requested => reject(shared, reason),
-        found = find_upstream(shared, &mut client, &mut buffer, permit) => found,
+        found = find_upstream(shared, &mut client, &mut buffer, permit, &mut turn) => found,
     };
     let (winner, available) = match found {
         Ok(Server::Upstream(winner, available)) => (winner, available),
@@ -165,6 +172,7 @@ async fn establish(
             let route = Route {
                 endpoint,
                 is_http2: false,
+                hello_bytes: None,
                 is_passthrough: true,
                 available: None,
                 inherited_age: Duration::ZERO,
@@ -188,12 +196,14 @@ async fn establish(
     let route = Route {
         endpoint: winner.candidate.endpoint,
         is_http2: buffer.offers_http2(),
+        hello_bytes: Some(buffer.received()),
         is_passthrough: false,
         available: Some(available),
         inherited_age: Duration::ZERO,
     };
     let answered = upstream.unsent.len();
-    let established = Established::new(shared, Pair::new(client, upstream), route);
+    let mut established = Established::new(shared, Pair::new(client, upstream), route);
+    established.turn = turn;
     established.stats.count_to_client(answered);
     established.stats.count_to_upstream(winner.forwarded);
     Some(established)
@@ -206,6 +216,7 @@ async fn find_upstream(
     client: &mut Box<dyn Stream>,
     buffer: &mut ReplayBuffer,
     permit: &ConnectionPermit,
+    turn: &mut Option<Turn>,
 ) -> Found {
     // Read the original destination right away, because a conntrack flush can erase it.
     let destination = passthrough::destination(shared, &**client);
@@ -231,18 +242,19 @@ async fn find_upstream(
     shared.replay_budget.refill();
     let has_hello = buffer.has_complete_hello();
     let wait_deadline = Instant::now() + CLIENT_WAIT_TIMEOUT;
-    let race = race_and_wait(
-        shared,
-        ClientContext {
-            client,
-            buffer,
-            replays: 0,
-            available: Vec::new(),
-            wait_deadline,
-        },
-    );
+    let mut context = ClientContext {
+        client,
+        buffer,
+        replays: 0,
+        available: Vec::new(),
+        wait_deadline,
+    };
     if has_hello {
         permit.protect();
+        *turn = wait_for_turn(shared, &mut context).await?;
+    }
+    let race = race_and_wait(shared, context);
+    if has_hello {
         return race.await;
     }
     // The client does not speak TLS. Until an upstream answers, treat it like a client that has
@@ -256,29 +268,11 @@ async fn find_upstream(
 /// Tries upstreams until one answers. Whenever all have failed, queues the client for a retry.
 async fn race_and_wait(shared: &Arc<ProxyState>, mut context: ClientContext<'_>) -> Found {
     let (mut slot, mut dials) = (None, Dials::new(&*shared.net));
-    let permit_deadline = Instant::now() + MAX_PERMIT_WAIT;
-    // A client keeps its rank across retries. Otherwise single dials that leave the wait queue
-    // together would form a burst.
-    let rank = if context.buffer.is_exactly_one_hello() {
-        shared.handshake_limit.rank_arrival()
-    } else {
-        // An upstream need not answer these bytes, so they must not hold a permit.
-        None
-    };
     loop {
-        let permit = match rank {
-            Some(rank) => wait_for_permit(shared, &mut context, rank, permit_deadline).await?,
-            None => None,
-        };
         // Queued clients are woken periodically to try again. Read the number of wake-ups before
         // dialling, so that `slot.wait` does not miss one that happens during the dials.
         let releases = shared.wait_queue.releases();
-        let race = Race::new(shared, &mut context, &mut dials).run();
-        let outcome = match permit {
-            Some(permit) => permit.hold_during(race).await,
-            None => race.await,
-        };
-        match outcome {
+        match Race::new(shared, &mut context, &mut dials).run().await {
             RaceOutcome::Won(winner) => return Ok(Server::Upstream(winner, context.available)),
             RaceOutcome::ClientClosed | RaceOutcome::UpstreamClosed => return Err(Hangup::Close),
             RaceOutcome::UpstreamReset => return Err(Hangup::Reset),
@@ -306,27 +300,32 @@ async fn race_and_wait(shared: &Arc<ProxyState>, mut context: ClientContext<'_>)
     }
 }
 
-/// Waits until the client's handshake may begin. Returns [`None`] if it begins without a permit,
-/// because `deadline` has passed.
-async fn wait_for_permit<'s>(
-    shared: &'s ProxyState,
+/// Holds back a dial whose client has just lost a connection, and has enough handshakes under way.
+async fn wait_for_turn(
+    shared: &ProxyState,
     context: &mut ClientContext<'_>,
-    rank: Rank,
-    deadline: Instant,
-) -> Result<Option<Permit<'s>>, Hangup> {
-    // A retry after the deadline must not count as a wait.
-    if deadline <= Instant::now() {
+) -> Result<Option<Turn>, Hangup> {
+    let (buffer, origin) = (&context.buffer, || context.client.origin());
+    if !(buffer.is_exactly_one_hello() && buffer.offers_http2()) {
         return Ok(None);
     }
-    let permits = shared.routing.borrow().handshake_permits();
-    tokio::select! {
+    let mut turn = match shared.redials.arrive(buffer.received(), origin) {
+        Some(turn) if turn.must_wait() => turn,
+        other => return Ok(other),
+    };
+    shared.stats.count(|counts| counts.handshake_waits += 1);
+    let admission = tokio::select! {
         biased;
-        // A handover frees all permits, so it must come first, or each waiting client would dial.
-        () = shared.clients.handover.cancelled() => Err(Hangup::Handover),
-        permit = shared.handshake_limit.acquire(rank, permits) => Ok(Some(permit)),
-        () = closed_by_client(context) => Err(Hangup::Close),
-        () = tokio::time::sleep_until(deadline) => Ok(None),
+        // A handover frees all turns, so it must come first, or each waiting client would dial.
+        () = shared.clients.handover.cancelled() => return Err(Hangup::Handover),
+        admission = turn.wait() => admission,
+        () = closed_by_client(context) => return Err(Hangup::Close),
+    };
+    if admission == Admission::Reset {
+        shared.stats.count(|counts| counts.handshakes_spared += 1);
+        return Err(Hangup::Reset);
     }
+    Ok(Some(turn))
 }
 
 /// Completes when a waiting client closes its connection. Keeps what the client sends meanwhile.

@@ -7,7 +7,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::clients::Clients;
 use super::handover::ClientConnection;
-use super::handshake_limit::HandshakeLimit;
+use super::redials::Redials;
 use super::replay_budget::ReplayBudget;
 use super::stats::{DialOutcome, Stats, UpstreamCounts};
 use super::wait_queue::WaitQueue;
@@ -28,7 +28,7 @@ pub(super) struct ProxyState {
     pub(super) events: mpsc::Sender<Event>,
     pub(super) stats: Stats,
     pub(super) wait_queue: Arc<WaitQueue>,
-    pub(super) handshake_limit: HandshakeLimit,
+    pub(super) redials: Arc<Redials>,
     pub(super) replay_budget: ReplayBudget,
     /// The next connection's place in the [rotation](Routing::order). It starts at random, so that the
     /// nodes do not all begin with the same apiserver.

@@ -71,9 +71,10 @@ pub(crate) struct ProxyStats {
     pub client_waits: u64,
     /// Clients currently queued because no upstream answers.
     pub clients_waiting: u32,
-    /// How often a handshake had to wait for a permit. One client can count again after a wait in the
-    /// queue.
+    /// Dials that had to wait for other handshakes of their client.
     pub handshake_waits: u64,
+    /// Those of them that were reset without reaching an upstream.
+    pub handshakes_spared: u64,
     /// ClientHellos resent to another upstream because the previous one did not answer in time.
     pub replays: u64,
     /// Dials to the original destination of a redirected connection not meant for this cluster.
@@ -113,8 +114,14 @@ impl ProxyStats {
         );
         let help = "How often clients had to wait because no apiserver answered";
         metrics.counter("prismesh_client_waits_total", help, self.client_waits);
-        let help = "How often a handshake of a burst had to wait because others were under way";
+        let help = "Dials of a reconnecting client that had to wait for its other handshakes";
         metrics.counter("prismesh_handshake_waits_total", help, self.handshake_waits);
+        let help = "Waiting dials that were reset because their client had a connection by then";
+        metrics.counter(
+            "prismesh_handshakes_spared_total",
+            help,
+            self.handshakes_spared,
+        );
         let rejections = RejectReason::ALL.map(|reason| {
             (
                 [reason.as_str().to_owned()],

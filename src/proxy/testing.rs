@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -17,7 +17,7 @@ use super::Proxy;
 use crate::engine::event::HealthState;
 use crate::engine::{Endpoint, Event, Routing, Source, Upstream, policy};
 use crate::world::testing::Unused;
-use crate::world::{BoxFuture, Clock, Listener, Net, Stream, World};
+use crate::world::{BoxFuture, Clock, Listener, Net, Origin, Stream, World};
 
 /// How an upstream behaves.
 #[derive(Clone, Copy, Debug)]
@@ -29,6 +29,8 @@ pub(super) enum Behaviour {
     AnswersOnce,
     /// Answers after a delay, then echoes.
     AnswersAfter(Duration),
+    /// Answers a ClientHello, and closes after a delay.
+    AnswersAndClosesAfter(Duration),
     /// Accepts the connection after a delay, then answers and echoes.
     ConnectsAfter(Duration),
     /// Echoes everything, including the ClientHello, without sending a handshake record first.
@@ -75,6 +77,8 @@ pub(super) struct FakeNet {
     start: Instant,
     behaviours: Mutex<BTreeMap<u16, Behaviour>>,
     dials: Arc<Mutex<Vec<DialRecord>>>,
+    /// How often the proxy has asked for a client's origin.
+    pub(super) look_ups: Arc<AtomicUsize>,
 }
 
 /// A proxy in front of scripted upstreams.
@@ -121,11 +125,11 @@ pub(super) fn ranked(upstreams: &[(u16, HealthState)]) -> Arc<Routing> {
         attempt_delay: ATTEMPT_DELAY,
         dial_timeout: policy::DIAL_TIMEOUT,
         first_byte_timeout: FIRST_BYTE_TIMEOUT,
-        handshake_permits: policy::MIN_HANDSHAKE_PERMITS,
         sources: vec![Source::Static],
     };
     Arc::new(Routing {
         upstreams: (0..).zip(upstreams).map(upstream).collect(),
+        holds_resets: false,
     })
 }
 
@@ -159,6 +163,7 @@ impl Fixture {
             start: Instant::now(),
             behaviours,
             dials: Arc::default(),
+            look_ups: Arc::default(),
         });
         let (routing, routing_receiver) = watch::channel(ready(&ports));
         let (incoming, accepted) = mpsc::unbounded_channel();
@@ -191,13 +196,13 @@ impl Fixture {
         }
     }
 
-    /// Lets as many handshakes run at once as on a node that is far from the current upstreams.
-    pub(super) fn make_distant(&self) {
-        self.routing.send_modify(|routing| {
-            for upstream in &mut Arc::make_mut(routing).upstreams {
-                upstream.handshake_permits = policy::MAX_HANDSHAKE_PERMITS;
-            }
-        });
+    /// A client in this cgroup that has sent `hello`.
+    pub(super) async fn dial_from(&self, cgroup: u64, hello: &[u8]) -> MemStream {
+        let (mut near, mut far) = pair();
+        far.origin = Some((Origin { cgroup, user: 0 }, self.net.look_ups.clone()));
+        self.incoming.send(Ok(far)).expect("the listener is open");
+        near.write_all(hello).await.expect("written");
+        near
     }
 
     /// A client that has connected and sent nothing.
@@ -328,7 +333,7 @@ pub(super) fn hello_offering_http2() -> Vec<u8> {
     hello_ending_in(b"\0\x10\0\x05\0\x03\x02h2\0\x15\0\0")
 }
 
-fn hello_ending_in(extensions: &[u8]) -> Vec<u8> {
+pub(super) fn hello_ending_in(extensions: &[u8]) -> Vec<u8> {
     let mut body = vec![3, 3];
     body.extend([7; 32]);
     body.push(0);
@@ -434,6 +439,10 @@ impl FakeUpstream {
                 self.answer(Duration::ZERO).await;
                 while self.read().await.is_some() {}
             }
+            Behaviour::AnswersAndClosesAfter(delay) => {
+                self.answer(Duration::ZERO).await;
+                sleep(delay).await;
+            }
             Behaviour::AnswersAfter(delay) => {
                 self.answer(delay).await;
                 self.echo().await;
@@ -487,6 +496,7 @@ impl FakeUpstream {
 pub(super) struct MemStream {
     pipe: DuplexStream,
     resets: bool,
+    origin: Option<(Origin, Arc<AtomicUsize>)>,
     reset_here: Arc<AtomicBool>,
     reset_there: Arc<AtomicBool>,
 }
@@ -501,6 +511,7 @@ pub(super) fn pair() -> (MemStream, MemStream) {
     let near = MemStream {
         pipe: near,
         resets: false,
+        origin: None,
         reset_here: one.clone(),
         reset_there: other.clone(),
     };
@@ -509,6 +520,7 @@ pub(super) fn pair() -> (MemStream, MemStream) {
         MemStream {
             pipe: far,
             resets: false,
+            origin: None,
             reset_here: other,
             reset_there: one,
         },
@@ -560,6 +572,12 @@ impl AsyncWrite for MemStream {
 impl Stream for MemStream {
     fn reset_on_drop(&mut self) {
         self.resets = true;
+    }
+
+    fn origin(&self) -> Option<Origin> {
+        let (origin, look_ups) = self.origin.as_ref()?;
+        look_ups.fetch_add(1, Ordering::SeqCst);
+        Some(*origin)
     }
 }
 

@@ -34,11 +34,11 @@ pub(crate) fn error_line(text: &str, error: &Error) -> u64 {
     with_tab.map_or(line, |(number, _)| number)
 }
 
-pub(crate) const OVER_BUDGET: &str =
+pub const OVER_BUDGET: &str =
     "too many, too large or too deeply nested values, counting what aliases repeat";
 
 /// Whether a limit of [`options`] has caused the error.
-pub(crate) fn is_over_budget(error: &Error) -> bool {
+pub fn is_over_budget(error: &Error) -> bool {
     match error {
         Error::AliasError { error, .. } => is_over_budget(error),
         Error::Budget { .. } | Error::AliasReplayLimitExceeded { .. } => true,

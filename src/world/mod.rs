@@ -226,6 +226,12 @@ pub trait Stream: AsyncRead + AsyncWrite + Send + Sync + Unpin + Any {
         false
     }
 
+    /// Who has opened this accepted connection; [`None`] unless that is a local process which still has
+    /// it open. This costs several system calls.
+    fn origin(&self) -> Option<Origin> {
+        None
+    }
+
     /// The address that the client originally dialled (`SO_ORIGINAL_DST`), if local DNAT redirected
     /// this accepted connection.
     fn original_destination(&self) -> Option<SocketAddr> {
@@ -245,6 +251,14 @@ impl dyn Stream {
     pub(crate) fn round_trip(&self) -> Option<Duration> {
         Some(self.ack_state()?.round_trip).filter(|rtt| !rtt.is_zero())
     }
+}
+
+/// The owner of a client's socket. Each systemd unit, login session and container has its own cgroup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Origin {
+    /// The ID of its cgroup v2. All have the same on a machine that does not use those.
+    pub cgroup: u64,
+    pub user: u32,
 }
 
 /// What the kernel knows about the remote end of a connection.

@@ -32,20 +32,11 @@ const SAMPLE_CONNECTIONS: u32 = 500;
 const WARM_UP_SECONDS: u64 = 5;
 const FAULT_SECONDS: u64 = 20;
 
-const TRIALS: [Trial; 2] = [
-    Trial {
-        name: "the other apiservers have CPU for 130 new connections a second",
-        connections_per_second: 130.0,
-    },
-    Trial {
-        name: "the other apiservers have CPU for 100 new connections a second",
-        connections_per_second: 100.0,
-    },
-];
+/// The quotas of the remaining apiservers together are enough for so many new connections a second.
+const RATES: [u16; 6] = [200, 130, 100, 80, 60, 45];
 
 struct Trial {
-    name: &'static str,
-    /// The quotas of the remaining apiservers together are enough for this rate.
+    name: String,
     connections_per_second: f64,
 }
 
@@ -56,7 +47,11 @@ pub(super) async fn run(
     kubernetes: &Path,
     results: &mut Results,
 ) -> Result<()> {
-    let selected = TRIALS.iter().filter(|trial| options.begins(trial.name));
+    let trials = RATES.into_iter().map(|rate| Trial {
+        name: format!("the other apiservers have CPU for {rate} new connections a second"),
+        connections_per_second: rate.into(),
+    });
+    let selected = trials.filter(|trial| options.begins(&trial.name));
     for trial in selected.take(options.full_or_smoke(usize::MAX, 1)) {
         for balancer in balancers {
             let mut cluster = Cluster::prepare(ClusterConfig {
@@ -79,7 +74,7 @@ pub(super) async fn run(
             );
             measured.await.context(balancer.name.clone())?;
             let figure = ("CPU of a new connection, s", cost.as_secs_f64());
-            results.add(trial.name, balancer, [figure]);
+            results.add(&trial.name, balancer, [figure]);
             deployment.check_running()?;
         }
     }
@@ -122,10 +117,17 @@ impl Trial {
         }
         let remaining = &APISERVERS[1..];
         let cores = self.connections_per_second * cost.as_secs_f64() / remaining.len() as f64;
-        let mut quotas = Vec::new();
+        let (mut quotas, mut pids) = (Vec::new(), Vec::new());
         for target in remaining {
             quotas.push(Quota::start(cluster.process(*target)?, cores)?);
+            pids.push(cluster.process(*target)?.pid());
         }
+        let used = || {
+            pids.iter()
+                .map(|pid| procfs::cpu(*pid))
+                .sum::<Result<Duration>>()
+        };
+        let (warm_up, used_at_first) = (Instant::now(), used()?);
         deployment
             .wait(options.full_or_smoke(WARM_UP_SECONDS, 1))
             .await;
@@ -140,25 +142,37 @@ impl Trial {
         }
 
         let (began, cpu) = (Instant::now(), procfs::machine_cpu()?);
+        let used_before = used()?;
+        let load = (used_before - used_at_first).div_duration_f64(began - warm_up);
         cluster.begin(Target::Apiserver(0), Fault::Suspended)?;
         deployment
             .wait(options.full_or_smoke(FAULT_SECONDS, 2))
             .await;
         results.note_busy(began, cpu)?;
+        let extra = (used()? - used_before).as_secs_f64() - load * began.elapsed().as_secs_f64();
 
-        let (mut figures, mut longest_gap) = (Vec::new(), 0.0);
+        let (mut figures, mut longest_gap, mut relists) = (Vec::new(), 0.0, 0);
         for (figure, group) in &mut groups {
             let incidents = group.incidents()?;
             figures.push((*figure, incidents.lost_leases as f64));
             longest_gap = incidents.longest_renewal_gap.max(longest_gap);
+            relists += incidents.relists;
         }
+        figures.extend([
+            ("informers that listed again", relists as f64),
+            (
+                "spare cores before the fault",
+                cores * pids.len() as f64 - load,
+            ),
+            ("extra CPU during the fault, s", extra),
+        ]);
         if longest_gap > 0.0 {
             figures.push((
                 "longest time without a renewal of a kept lease, s",
                 longest_gap,
             ));
         }
-        results.add(self.name, deployment.balancer, figures);
+        results.add(&self.name, deployment.balancer, figures);
         cluster.check_running()
     }
 }

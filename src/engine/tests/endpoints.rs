@@ -177,20 +177,3 @@ fn a_peer_corrects_a_first_sample_that_is_too_long() {
         assert_eq!(node.engine.routing.preferred().count(), equals);
     }
 }
-
-#[test]
-fn a_distant_apiserver_gets_more_handshakes_at_once_and_a_busy_one_does_not() {
-    let delay = Duration::from_millis(100);
-    let mut node = Harness::new(&[1]);
-    node.run_for(secs(5));
-    let when_near = node.routing().handshake_permits();
-
-    node.set(1, Server::Slow(delay));
-    node.run_for(secs(200));
-    assert_eq!(node.routing().handshake_permits(), when_near);
-
-    node.set(1, Server::Status(200));
-    node.round_trips.insert(apiserver(1), delay);
-    node.run_for(secs(200));
-    assert!(node.routing().handshake_permits() >= 3 * when_near);
-}

@@ -45,3 +45,16 @@ fn a_pause_leaves_clients_on_the_load_balancer() {
     node.run_for(secs(600));
     assert!(node.count(is_reset) > 0);
 }
+
+#[test]
+fn a_pause_and_the_setting_also_hold_back_the_resets_of_dials() {
+    let mut node = Harness::new(&[1, 2]);
+    assert!(!node.routing().holds_resets);
+    node.handle(Event::PausedUntil(node.now + secs(10)));
+    assert!(node.routing().holds_resets);
+    node.run_for(secs(11));
+    assert!(!node.routing().holds_resets);
+    node.configuration.evicts = false;
+    node.configure(Source::Service, &[1, 2]);
+    assert!(node.routing().holds_resets);
+}

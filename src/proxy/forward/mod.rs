@@ -22,7 +22,7 @@
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::task::Poll;
+use std::task::{Context, Poll};
 
 pub use self::connection_stats::ConnectionStats;
 use self::direction::{Direction, Ends};
@@ -56,7 +56,28 @@ async fn forward_with(
     stats: Arc<ConnectionStats>,
 ) -> ForwardResult {
     let [client, upstream] = [client, upstream].map(|stream| Side::new(stream, Vec::new()));
-    Pair::new(client, upstream).forward(pipes, &stats).await
+    let mut pair = Pair::new(client, upstream);
+    pair.forward(pipes, &stats, |_, _, _| {}).await
+}
+
+/// The side that has begun to end a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum EndedBy {
+    Client,
+    Upstream,
+}
+
+impl EndedBy {
+    fn of(to_upstream: &Direction, to_client: &Direction) -> Option<EndedBy> {
+        use DirectionEnd::{Complete, ReadFailed, WriteFailed};
+        match (to_upstream.end(), to_client.end()) {
+            (None, None) => None,
+            (Some(WriteFailed { .. }), _) | (_, Some(Complete | ReadFailed)) => {
+                Some(EndedBy::Upstream)
+            }
+            _ => Some(EndedBy::Client),
+        }
+    }
 }
 
 /// The two streams of an established connection, and the two directions between them.
@@ -94,11 +115,12 @@ impl Pair {
     }
 
     /// Copies bytes in both directions, like [`forward`], but keeps the sockets open until the
-    /// `Pair` is dropped. Cancel-safe.
+    /// `Pair` is dropped. Calls `observe` with the client's stream after each step. Cancel-safe.
     pub(super) async fn forward(
         &mut self,
         pipes: &'static PipePool,
         stats: &ConnectionStats,
+        mut observe: impl FnMut(&mut Context<'_>, &dyn Stream, Option<EndedBy>),
     ) -> ForwardResult {
         let Pair {
             client,
@@ -145,6 +167,7 @@ impl Pair {
                 },
                 to_upstream.end(),
             );
+            observe(cx, client, EndedBy::of(to_upstream, to_client));
             // Discard undeliverable bytes only after forwarding. tokio limits a task's I/O per
             // poll, so discarding first could starve the direction that still works.
             to_upstream.discard_if_undeliverable(cx, client);

@@ -2,12 +2,12 @@
 
 use super::testing::*;
 
-mod bursts;
 mod events;
 mod handover;
 mod limits;
 mod race;
 mod rebalancing;
+mod redials;
 mod replay;
 mod resets;
 mod routing_changes;

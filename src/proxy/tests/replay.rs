@@ -102,7 +102,6 @@ async fn a_late_upstream_does_not_hide_a_prompt_one() {
 /// Sends more clients to the silent upstream 1 than the replay budget covers, and returns them when
 /// it is empty.
 async fn exhaust_replay_budget(fixture: &Fixture) -> Vec<MemStream> {
-    fixture.make_distant();
     let mut clients = Vec::new();
     for _ in 0..25 {
         clients.push(fixture.client_with_hello().await);
@@ -163,7 +162,6 @@ async fn the_replay_budget_applies_while_an_awaited_upstream_has_prompt_pings() 
 #[tokio::test(crate = "lab::virtual_time")]
 async fn replays_end_when_the_replay_budget_is_empty() {
     let fixture = Fixture::new(&[(1, Silent), (2, Silent), (3, Silent)]);
-    fixture.make_distant();
     let mut clients = Vec::new();
     for _ in 0..9 {
         clients.push(fixture.client_with_hello().await);
@@ -188,7 +186,6 @@ async fn replays_end_when_the_replay_budget_is_empty() {
 #[tokio::test(crate = "lab::virtual_time")]
 async fn a_limited_client_moves_on_when_the_replay_budget_allows_it() {
     let fixture = Fixture::new(&[(1, Silent), (2, Silent), (3, Silent)]);
-    fixture.make_distant();
     let mut clients = Vec::new();
     for _ in 0..9 {
         clients.push(fixture.client_with_hello().await);

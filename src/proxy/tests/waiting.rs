@@ -120,7 +120,6 @@ async fn a_client_does_not_miss_a_release_during_its_race() {
 #[tokio::test(crate = "lab::virtual_time")]
 async fn a_client_that_raced_during_a_release_releases_no_other_client() {
     let fixture = Fixture::with_limits(&[(1, Refuses), (2, Refuses)], 1_000, 10_000);
-    fixture.make_distant();
     let mut clients = Vec::new();
     for _ in 0..200 {
         clients.push(fixture.client_with_hello().await);

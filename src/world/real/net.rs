@@ -25,7 +25,7 @@ use super::socket_table::canonical;
 use super::tcp_info::{ack_state, silence};
 use crate::protection::sweep::CLIENT_KEEPALIVE_IDLE;
 use crate::world::address::wildcard_for;
-use crate::world::{AckState, BoxFuture, Listener, Net, Stream};
+use crate::world::{AckState, BoxFuture, Listener, Net, Origin, Stream};
 
 /// TCP keepalive idle time and interval for upstream connections; the same as Go's default. The
 /// agent must send keepalives because those of clients do not pass through a proxy.
@@ -265,20 +265,6 @@ pub(crate) fn stream_of(socket: OwnedFd) -> io::Result<Box<dyn Stream>> {
 #[derive(Debug)]
 pub(super) struct RealStream(TcpStream);
 
-impl RealStream {
-    /// The UID that owns the client's socket, if the client runs on this machine.
-    fn client_user(&self) -> Option<u32> {
-        let (client, own) = (self.0.peer_addr().ok()?, self.0.local_addr().ok()?);
-        // Look up the client's socket by its pre-DNAT destination, which is what that socket
-        // stores.
-        let dialled = self.original_destination().unwrap_or(own);
-        let socket = sock_diag::Socket::find(canonical(client), canonical(dialled)).ok()?;
-        // Ignore a closed socket, because the kernel reports root as its owner (Linux's
-        // `inet_twsk_diag_fill`).
-        socket.is_open().then_some(socket.user)
-    }
-}
-
 impl AsyncRead for RealStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
@@ -323,7 +309,22 @@ impl Stream for RealStream {
     }
 
     fn is_from_own_user(&self) -> bool {
-        self.client_user() == Some(rustix::process::geteuid().as_raw())
+        let own = rustix::process::geteuid().as_raw();
+        self.origin().is_some_and(|origin| origin.user == own)
+    }
+
+    fn origin(&self) -> Option<Origin> {
+        let (client, own) = (self.0.peer_addr().ok()?, self.0.local_addr().ok()?);
+        // Look up the client's socket by its pre-DNAT destination, which is what that socket
+        // stores.
+        let dialled = self.original_destination().unwrap_or(own);
+        let socket = sock_diag::Socket::find(canonical(client), canonical(dialled)).ok()?;
+        // Ignore a closed socket, because the kernel reports root as its owner (Linux's
+        // `inet_twsk_diag_fill`).
+        socket.is_open().then_some(Origin {
+            cgroup: socket.cgroup,
+            user: socket.user,
+        })
     }
 
     fn original_destination(&self) -> Option<SocketAddr> {
@@ -510,5 +511,25 @@ mod tests {
             .expect("queued for the next one");
         let again = RealListener::from_std(theirs).expect("taken over");
         again.accept().await.expect("the queued one");
+    }
+
+    #[tokio::test]
+    async fn a_clients_origin_is_its_cgroup() {
+        let cgroup = lab::cgroup::Cgroup::new().inspect_err(lab::needs::skip);
+        let Ok(cgroup) = cgroup else { return };
+        let listener = RealNet.listen(ANY.into()).await.expect("listens");
+        let address = listener.local_addr().expect("bound");
+        let origin = async || listener.accept().await.expect("accepts").0.origin();
+
+        let _own = RealNet.connect(address).await.expect("connects");
+        let own = origin().await.expect("a local client");
+        let dial = format!("/dev/tcp/127.0.0.1/{}", address.port());
+        let mut other = cgroup.command("bash");
+        other.args(["-c", "exec 3<>$0 4<>$0; read -u 4", &dial]);
+        let mut other = other.spawn().expect("bash runs");
+        let [first, second] = [origin().await, origin().await];
+        other.wait().expect("bash ends");
+        assert_eq!(first, second);
+        assert!(first.is_some_and(|other| other.user == own.user && other.cgroup != own.cgroup));
     }
 }

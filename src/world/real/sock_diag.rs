@@ -13,6 +13,7 @@ const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const SOCK_DESTROY: u16 = 21;
 const INET_DIAG_REQ_BYTECODE: u16 = 1;
 const INET_DIAG_INFO: u16 = 2;
+const INET_DIAG_CGROUP_ID: u16 = 21;
 const WITH_TCP_INFO: u8 = 1 << (INET_DIAG_INFO - 1);
 const INET_DIAG_BC_JMP: u8 = 1;
 const INET_DIAG_BC_S_COND: u8 = 7;
@@ -35,6 +36,9 @@ pub(crate) struct Socket {
     pub(crate) local: SocketAddr,
     pub(crate) remote: SocketAddr,
     pub(crate) user: u32,
+    /// The ID of the cgroup v2 in which the socket was created; 0 if the kernel does not tell. It tells
+    /// anyone, unasked (`inet_diag_msg_attrs_fill`).
+    pub(super) cgroup: u64,
     /// The socket's inode number; 0 if the connection is not accepted yet, or if its process has
     /// closed it.
     pub(crate) inode: u32,
@@ -127,9 +131,12 @@ impl Socket {
         };
         let (user, inode) = (number(&mut answer)?, number(&mut answer)?);
 
+        let attributes = ParsedAttributes::parse(answer)?;
+        let cgroup = take(&mut attributes.bytes(INET_DIAG_CGROUP_ID)).map_or(0, u64::from_ne_bytes);
+
         // Parse `struct tcp_info` if present. The kernel omits it in TIME_WAIT, and during a
         // server's handshake (Linux's `inet_req_diag_fill`).
-        let mut info = ParsedAttributes::parse(answer)?.bytes(INET_DIAG_INFO);
+        let mut info = attributes.bytes(INET_DIAG_INFO);
         let (mut since_sent, mut since_received) = (Duration::ZERO, Duration::ZERO);
         if let Ok([_, _, _, probes, ..]) = take::<44>(&mut info) {
             let mut time = || number(&mut info).map(|ms| Duration::from_millis(ms.into()));
@@ -148,6 +155,7 @@ impl Socket {
             local,
             remote,
             user,
+            cgroup,
             inode,
             end,
             since_sent,

@@ -7,11 +7,12 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 
+use crate::cgroup::Cgroup;
 use crate::client::Client;
 use crate::cluster::Cluster;
 use crate::fault::Target;
 use crate::kubernetes::{DEFINITIONS, create, dialled_by};
-use crate::process::{self, Process};
+use crate::process::Process;
 
 /// What has happened to the leaders since their start.
 pub struct Incidents {
@@ -33,9 +34,10 @@ pub enum Placement {
     OnFirst { leaders: usize, watches: usize },
 }
 
-/// The leaders run until this value is dropped.
+/// The leaders run until this value is dropped. They share one process, which has its own cgroup.
 pub struct Leaders {
     process: Process,
+    _cgroup: Cgroup,
     /// Bytes of the log that earlier leaders of the same name have left.
     log_offset: usize,
     /// How the program dials each client's address.
@@ -67,7 +69,8 @@ impl Leaders {
                 format!("--only {first} --each {leaders} --watches {watches}")
             }
         };
-        let mut command = process::command(program);
+        let cgroup = Cgroup::new()?;
+        let mut command = cgroup.command(program);
         command.args(["leaders", "--name", name]);
         command.args(["--balancers", &balancers.join(",")]);
         command.args(flags.split(' '));
@@ -78,6 +81,7 @@ impl Leaders {
         Ok(Leaders {
             log_offset: process.stderr().len(),
             process: process.listening().await?,
+            _cgroup: cgroup,
             balancers,
         })
     }

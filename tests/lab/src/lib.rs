@@ -23,6 +23,7 @@ pub mod agent;
 pub mod apiserver;
 mod behaviour;
 pub mod ca;
+pub mod cgroup;
 pub mod client;
 pub mod cluster;
 pub mod fault;

@@ -6,7 +6,9 @@
 use super::Verdict;
 use super::record::{Condition, Record, has_agent};
 use crate::sim::model::log::{Answer, ClientKind, Connection, End};
-use crate::sim::model::state::{MachineId, Mode, Ms, Phase, ProcessState, Server, State, Traffic};
+use crate::sim::model::state::{
+    Cgroups, MachineId, Mode, Ms, Phase, ProcessState, Server, State, Traffic,
+};
 
 /// Promise 2: a leader's connection to a failed apiserver ends within this time.
 const FAILOVER_TIME: Ms = 8_000;
@@ -59,6 +61,8 @@ pub(super) fn connects(record: &Record<'_>, connection: &Connection, verdict: &m
         // Not judged: the run or the client ended first, or the client met a wrong certificate,
         // because another server has just taken over the address, which no agent can know yet.
         (None, None | Some((_, End::Done | End::Distrusted))) => return,
+        // The agent may have taken it for a surplus dial of another client. The client repeats it.
+        (None, Some((_, End::Broken))) if record.plan.cluster.cgroups == Cgroups::Shared => return,
         (None, Some((at, _))) => (at, false),
     };
     // An agent that has found an answering apiserver cannot know that a better one has just recovered.
@@ -101,8 +105,8 @@ pub(super) fn connects(record: &Record<'_>, connection: &Connection, verdict: &m
 /// | loses its own way to etcd | gossip works. In a shutdown, its port stays open and its node's agent runs for that time |
 /// | starves | gossip has worked for `MEMORY`, it has run for that time, and the other has not been slow for `NO_RETURN_TIME` |
 ///
-/// The lease must survive too, if this is the only fault. That needs apiservers that can accept one
-/// new connection for each watch that was reset, in the time that the leader has left.
+/// The lease must survive too, if this is the only fault. That needs apiservers that can take over
+/// the clients that were reset, in the time that the leader has left.
 pub(super) fn leader_fails_over(
     record: &Record<'_>,
     connection: &Connection,

@@ -343,3 +343,15 @@ impl State {
         }
     }
 }
+
+/// How far an agent can tell the clients of its node apart.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Cgroups {
+    #[default]
+    Own,
+    /// All look like one client with several transports, as on a machine without cgroup v2.
+    Shared,
+    /// The kernel names no owner of a socket, so the agent holds no dial back.
+    Unknown,
+}

@@ -15,6 +15,8 @@ pub(crate) static LARGE_ANSWER: LazyLock<Vec<u8>> =
 /// TLS record types.
 pub(crate) const HANDSHAKE: u8 = 22;
 pub(crate) const DATA: u8 = 23;
+/// A record that needs no answer: the end of a client's handshake, or its acknowledgement of settings.
+pub(crate) const FORMALITY: u8 = 20;
 
 const HEADER: usize = 5;
 const MESSAGE_HEADER: usize = 4;
@@ -36,6 +38,11 @@ pub(crate) fn record(kind: u8, content: &[u8]) -> Vec<u8> {
     bytes.extend(length.to_be_bytes());
     bytes.extend(content);
     bytes
+}
+
+/// As long as an acknowledgement of settings in TLS 1.3.
+pub(crate) fn formality() -> Vec<u8> {
+    record(FORMALITY, &[0; 26])
 }
 
 /// Removes the first complete record and returns its type and content.

@@ -12,7 +12,7 @@ use prismesh::internal::world::real::read_file;
 use prismesh::internal::yaml;
 use serde::{Deserialize, Serialize};
 
-use crate::sim::model::state::{EtcdTopology, MachineId, Mode, Ms, Traffic};
+use crate::sim::model::state::{Cgroups, EtcdTopology, MachineId, Mode, Ms, Traffic};
 
 mod check;
 pub(crate) mod random;
@@ -56,6 +56,7 @@ pub(crate) struct Cluster {
     pub(crate) kubelet_watches: u16,
     /// The watches on each leader's connection, on nodes and in pods.
     pub(crate) leader_watches: u16,
+    pub(crate) cgroups: Cgroups,
     /// Streams without HTTP/2, as of `kubectl exec`, spread over the nodes.
     pub(crate) execs: usize,
     /// Watches without events, each on a connection of its own, spread over the nodes.
@@ -83,6 +84,7 @@ impl Default for Cluster {
             pods: 0,
             kubelet_watches: 1,
             leader_watches: 1,
+            cgroups: Cgroups::Own,
             execs: 0,
             quiet: 0,
             downloads: 0,
@@ -433,6 +435,9 @@ impl Plan {
 
 /// Replaces the names of Rust's types in a message.
 fn explain(error: serde_saphyr::Error) -> anyhow::Error {
+    if yaml::is_over_budget(&error) {
+        return anyhow::anyhow!(yaml::OVER_BUDGET);
+    }
     let serde_saphyr::Error::InvalidScalar { ty, location } = error else {
         return error.into();
     };

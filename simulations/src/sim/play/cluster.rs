@@ -79,7 +79,7 @@ impl LiveCluster {
             let clients = kinds.into_iter().map(|kind| {
                 (
                     kind,
-                    Client::new(host.clone(), kind, watches(cluster, kind)),
+                    Client::new(host.clone(), kind, watches(cluster, kind), cluster.cgroups),
                 )
             });
             let clients: Vec<_> = clients.collect();

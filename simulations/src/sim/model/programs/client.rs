@@ -4,7 +4,8 @@
 //! there until that connection ends, and the renewals move to a new one.
 //!
 //! A client that has lost its only connection dials once for each watch. It uses the first
-//! connection that is ready, and closes the others after their handshakes.
+//! connection that is ready, closes the others after their handshakes, and ignores their errors. If
+//! all its dials fail, it tries again about a second later.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -20,9 +21,10 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use super::session::Session;
 use crate::sim::model::log::{self, Answer, ClientKind, Connection, End, Latency, Request};
 use crate::sim::model::mutator::Mutator;
-use crate::sim::model::state::{Mode, Ms, PROXY, Phase, ProcessState, State, api_address};
+use crate::sim::model::state::{Cgroups, Mode, Ms, PROXY, Phase, ProcessState, State, api_address};
 use crate::sim::model::wire::{self, Sender, Verb};
 use crate::sim::model::world::host::Host;
+use crate::sim::model::world::tcp::Owner;
 use crate::sim::model::world::{Core, PodConnection};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -43,6 +45,7 @@ pub(crate) struct Client {
     host: Host,
     kind: ClientKind,
     watches: u16,
+    owner: Owner,
     /// Index into the clients of the log.
     id: usize,
     /// Locked by the connection that carries the client's watch.
@@ -50,7 +53,7 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    pub(crate) fn new(host: Host, kind: ClientKind, watches: u16) -> Client {
+    pub(crate) fn new(host: Host, kind: ClientKind, watches: u16, cgroups: Cgroups) -> Client {
         let mut core = host.sim.core();
         let (id, now) = (core.log.clients.len(), core.now);
         core.log.clients.push(log::Client {
@@ -65,6 +68,11 @@ impl Client {
             host,
             kind,
             watches,
+            owner: match cgroups {
+                Cgroups::Own => Owner::Cgroup(id as u64),
+                Cgroups::Shared => Owner::Cgroup(0),
+                Cgroups::Unknown => Owner::Task,
+            },
             id,
             watching: Arc::default(),
         }
@@ -144,7 +152,8 @@ impl Client {
                         None => Ok(()),
                     }
                 };
-                client.connect(watch).await
+                let is_served = || unclaimed.try_lock().is_ok_and(|lease| lease.is_none());
+                client.connect_unless(is_served, watch).await
             });
         }
     }
@@ -160,6 +169,15 @@ impl Client {
 
     /// Opens a connection, runs `work` with it and its index in the log, and logs the outcome.
     async fn connect(&self, work: impl AsyncFnOnce(&mut Session, usize) -> Result<(), End>) -> End {
+        self.connect_unless(|| false, work).await
+    }
+
+    /// The same, but a failed dial is no error if another dial has served the client by then.
+    async fn connect_unless(
+        &self,
+        is_served: impl FnOnce() -> bool,
+        work: impl AsyncFnOnce(&mut Session, usize) -> Result<(), End>,
+    ) -> End {
         let (to, index) = {
             let mut core = self.host.sim.core();
             let (to, opened) = (self.destination(&mut core), core.now);
@@ -175,21 +193,27 @@ impl Client {
             (to, core.log.connections.len() - 1)
         };
         let offers_http2 = self.kind != ClientKind::Exec;
-        let result = match Session::open(&self.host, to, Sender::Client(index), offers_http2).await
-        {
+        let sender = Sender::Client(index);
+        let result = match Session::open(&self.host, to, self.owner, sender, offers_http2).await {
             Ok(mut session) => {
                 self.host.sim.core().log.connections[index].answer = Some(Answer {
                     at: self.host.sim.now(),
                     apiserver: session.server.machine,
                     is_relayed: session.server.is_relayed,
                 });
-                if self.kind == ClientKind::Pod {
-                    self.show_to_root_service(index, to, work(&mut session, index))
-                        .await
-                } else {
+                let work = async {
+                    if offers_http2 {
+                        session.finish_handshake().await?;
+                    }
                     work(&mut session, index).await
+                };
+                if self.kind == ClientKind::Pod {
+                    self.show_to_root_service(index, to, work).await
+                } else {
+                    work.await
                 }
             }
+            Err(_) if is_served() => Ok(()),
             Err(end) => Err(end),
         };
         let end = match result {

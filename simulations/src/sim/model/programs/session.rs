@@ -4,6 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::timeout;
 
@@ -21,16 +22,19 @@ pub(crate) struct Session {
     pub(crate) stream: SimStream,
     pub(crate) server: ServerIdentity,
     read: Vec<u8>,
+    /// The apiserver's first frame stands for its settings, which an HTTP/2 client acknowledges.
+    awaits_settings: bool,
 }
 
 impl Session {
     pub(crate) async fn open(
         host: &Host,
         to: SocketAddr,
+        owner: Owner,
         sender: Sender,
         offers_http2: bool,
     ) -> Result<Session, End> {
-        let mut stream = timeout(DIAL_TIMEOUT, host.dial(to, Owner::Task)).await??;
+        let mut stream = timeout(DIAL_TIMEOUT, host.dial(to, owner)).await??;
         let hello = wire::client_hello(sender, offers_http2);
         stream.write_all(&hello).await?;
         let mut read = Vec::new();
@@ -43,7 +47,14 @@ impl Session {
             stream,
             server: server.ok_or(End::Distrusted)?,
             read,
+            awaits_settings: false,
         })
+    }
+
+    /// Sends the end of the handshake, as far as an agent can tell it from a request.
+    pub(crate) async fn finish_handshake(&mut self) -> Result<(), End> {
+        self.awaits_settings = true;
+        Ok(self.stream.write_all(&wire::formality()).await?)
     }
 
     pub(crate) async fn send(&mut self, verb: Verb, stream: u32) -> Result<(), End> {
@@ -65,7 +76,13 @@ impl Session {
         let (_, content) = next_record(&mut self.stream, &mut self.read).await?;
         match Frame::decode(&content).ok_or(End::Corrupted)? {
             frame if frame.verb == Verb::GoAway => Err(End::GoAway),
-            frame => Ok(frame),
+            frame => {
+                if std::mem::take(&mut self.awaits_settings) {
+                    // A wait would lose the frame if the caller cancels. The next read shows an error.
+                    let _ = self.stream.write(&wire::formality()).now_or_never();
+                }
+                Ok(frame)
+            }
         }
     }
 

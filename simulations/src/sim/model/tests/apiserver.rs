@@ -30,7 +30,7 @@ fn set_mode(sim: &Sim, mode: Mode) {
 }
 
 async fn connected(sim: &Sim) -> Session {
-    Session::open(&host(sim, 0), api(1), Sender::Agent(0), true)
+    Session::open(&host(sim, 0), api(1), Owner::Task, Sender::Agent(0), true)
         .await
         .expect("connected")
 }

@@ -170,6 +170,7 @@ impl Core {
             self.apiserver_took(conn, taken);
             match record {
                 Some((wire::HANDSHAKE, content)) => self.greet(conn, addr, server, &content),
+                Some((wire::FORMALITY, _)) => {}
                 Some((_, content)) => {
                     let frame = Frame::decode(&content).expect("the bytes that a client has sent");
                     self.request(conn, addr, server, frame);

@@ -13,8 +13,8 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, SystemTime};
 
 use prismesh::internal::world::{
-    AckState, BoxFuture, Datagram, DatagramSocket, Listener, Lookup, Net, Received, Resolver,
-    Store, Stream, WallClock,
+    AckState, BoxFuture, Datagram, DatagramSocket, Listener, Lookup, Net, Origin, Received,
+    Resolver, Store, Stream, WallClock,
 };
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
@@ -240,6 +240,13 @@ impl AsyncWrite for SimStream {
 impl Stream for SimStream {
     fn reset_on_drop(&mut self) {
         self.host.sim.core().reset_on_drop(self.conn, self.end);
+    }
+
+    fn origin(&self) -> Option<Origin> {
+        match self.host.sim.core().tcp.conns.get(&self.conn)?.ends[0].owner {
+            Owner::Cgroup(cgroup) => Some(Origin { cgroup, user: 0 }),
+            _ => None,
+        }
     }
 
     fn ack_state(&self) -> Option<AckState> {

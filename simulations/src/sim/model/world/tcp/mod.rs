@@ -114,7 +114,9 @@ pub(crate) struct End {
 pub(crate) enum Owner {
     /// An agent.
     Agent(RunId),
-    /// A client or another task.
+    /// A client in this cgroup.
+    Cgroup(u64),
+    /// Any other task.
     Task,
     /// The modelled apiserver at the dialled address.
     Apiserver,
@@ -164,7 +166,7 @@ impl Owner {
     fn run(self) -> Option<RunId> {
         match self {
             Owner::Agent(run) => Some(run),
-            Owner::Task | Owner::Apiserver | Owner::Unowned => None,
+            Owner::Cgroup(_) | Owner::Task | Owner::Apiserver | Owner::Unowned => None,
         }
     }
 }
