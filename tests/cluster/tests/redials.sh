@@ -52,6 +52,8 @@ mount_config_maps() {
 kubelet-fails-over() {
     local signal victim others lists reached spared connected='^prismesh_upstream_dials_total.*"connected"'
     mount_config_maps
+    # After a handshake of a few milliseconds, kubelet's other watches would find a connection, and not dial.
+    links worker-1 all delay=20
     for signal in STOP KILL; do
         within 30 find_kubelet $control_planes
         victim=$serving others=${control_planes/$serving/}
@@ -67,6 +69,7 @@ kubelet-fails-over() {
         [[ $signal == KILL ]] || on "$victim" pkill -CONT -x kube-apiserver
         recover
     done
+    links worker-1 all
 }
 
 holders() { kubectl -n kube-system get lease kube-controller-manager kube-scheduler -o 'jsonpath={range .items[*]}{.spec.holderIdentity}{"\n"}{end}'; }
@@ -74,7 +77,7 @@ holders() { kubectl -n kube-system get lease kube-controller-manager kube-schedu
 own-clients() {
     local program fault before victim
     step "The controller manager and the scheduler use the agent"
-    each "$control_planes" on prismesh enable --control-plane
+    quietly each "$control_planes" on prismesh enable --control-plane
     sleep 20
     recover
     for program in $(seq "${TIMES-1}" | sed 's/.*/1 2/'); do
