@@ -71,7 +71,7 @@ impl<'s> Observer<'s> {
                 (Some(Stage::ClientsFinished { .. }), _) | (_, Some(EndedBy::Upstream)) => {}
                 (Some(_), Some(EndedBy::Client)) => {
                     if !self.shared.routing.borrow().holds_resets {
-                        turn.reset_waiting();
+                        turn.was_wasted();
                     }
                 }
             }

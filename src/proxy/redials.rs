@@ -9,7 +9,8 @@
 //!
 //! | the client | its waiting dials |
 //! |---|---|
-//! | closes one unused, so it has a connection, and dials more than it needs | are reset, or take turns if resets are held back |
+//! | closes one unused | take turns, the newest first |
+//! | also closes such a later one unused, so it has a connection for them | are reset, unless resets are held back |
 //! | uses more than it has lost, as parallel `curl` does | all go on |
 //!
 //! docs/design/decisions/0024-redials.md has the alternatives.
@@ -52,6 +53,8 @@ struct Reconnection {
     waiting: BTreeMap<u64, oneshot::Sender<Admission>>,
     /// The first dial after the last reset. An earlier one says nothing about those that wait now.
     first_of_round: u64,
+    /// Whether it has closed a connection of this round unused.
+    has_wasted: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,6 +69,7 @@ pub(super) struct Turn {
     redials: Arc<Redials>,
     client: Client,
     dial: u64,
+    /// [`None`] if the dial need not wait.
     admission: Option<oneshot::Receiver<Admission>>,
 }
 
@@ -80,6 +84,7 @@ impl Redials {
             under_way: BTreeSet::new(),
             waiting: BTreeMap::new(),
             first_of_round: 0,
+            has_wasted: false,
         });
         reconnection.until = until;
         // The new turn is kept for the next dial, which is likely to be of the transport with this loss.
@@ -139,8 +144,9 @@ impl Turn {
         self.admission.is_some()
     }
 
+    /// Call this only once.
     pub(super) async fn wait(&mut self) -> Admission {
-        let Some(admission) = self.admission.take() else {
+        let Some(admission) = &mut self.admission else {
             return Admission::GoOn;
         };
         let Ok(admission) = timeout(MAX_REDIAL_WAIT, admission).await else {
@@ -160,13 +166,17 @@ impl Turn {
         }
     }
 
-    /// The client has closed this dial's connection unused.
-    pub(super) fn reset_waiting(self) {
+    /// The client has closed this dial's connection unused. One such dial proves little: its program may
+    /// have given up, or have dialled twice beside others that wait. So one that has waited must confirm it.
+    pub(super) fn was_wasted(self) {
         let mut state = self.redials.0.lock();
         let next_dial = state.next_dial;
         if let Some(reconnection) = self.reconnection(&mut state)
             && self.dial >= reconnection.first_of_round
+            && std::mem::replace(&mut reconnection.has_wasted, true)
+            && self.must_wait()
         {
+            reconnection.has_wasted = false;
             reconnection.first_of_round = next_dial;
             for waiting in std::mem::take(&mut reconnection.waiting).into_values() {
                 let _ = waiting.send(Admission::Reset);

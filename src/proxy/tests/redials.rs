@@ -139,7 +139,7 @@ async fn cost_of_a_flood(fixture: &Arc<Fixture>, cgroup: u64) -> usize {
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
-async fn a_failover_costs_two_handshakes_however_the_connection_has_ended() {
+async fn a_failover_costs_three_handshakes_however_the_connection_has_ended() {
     for end in ["evicted", "closed", "reset"] {
         let (fixture, mut old) = with_old_connections(&[KUBELET]).await;
         match end {
@@ -157,9 +157,9 @@ async fn a_failover_costs_two_handshakes_however_the_connection_has_ended() {
             "closed" => old[0].shutdown().await.expect("closed"),
             _ => old.remove(0).reset_on_drop(),
         }
-        assert_eq!(cost_of_a_flood(&fixture, KUBELET).await, 2, "{end}");
+        assert_eq!(cost_of_a_flood(&fixture, KUBELET).await, 3, "{end}");
         let stats = fixture.proxy.stats();
-        assert_eq!((stats.handshake_waits, stats.handshakes_spared), (88, 88));
+        assert_eq!((stats.handshake_waits, stats.handshakes_spared), (88, 87));
     }
 }
 
@@ -173,7 +173,7 @@ async fn the_loss_counts_as_soon_as_the_apiserver_closes() {
     let mut old = fixture.dial_from(KUBELET, &hello_offering_http2()).await;
     read_to_close(&mut old).await;
     fixture.net.set_behaviour(1, AnswersAfter(BUSY));
-    assert_eq!(cost_of_a_flood(&Arc::new(fixture), KUBELET).await, 2);
+    assert_eq!(cost_of_a_flood(&Arc::new(fixture), KUBELET).await, 3);
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
@@ -181,7 +181,7 @@ async fn a_client_that_is_slower_than_its_apiserver_is_spared_too() {
     let fixture = after_losses(&[KUBELET]).await;
     let _connection = slow_transport(fixture.clone(), KUBELET, 90, ms(200)).await;
     sleep(ms(20_000)).await;
-    assert_eq!(fixture.proxy.stats().handshakes_spared, 88);
+    assert_eq!(fixture.proxy.stats().handshakes_spared, 87);
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
@@ -211,7 +211,8 @@ async fn a_flood_delays_no_other_cgroup_no_other_program_and_no_session() {
             let fixture = after_losses(&[KUBELET]).await;
             let flood = tokio::spawn(transport(fixture.clone(), KUBELET, 90));
             assert_eq!(requests(&fixture, other.clone(), 100, gap).await, BUSY);
-            assert_eq!(fixture.proxy.stats().handshakes_spared, 88);
+            sleep(2 * BUSY).await;
+            assert_eq!(fixture.proxy.stats().handshakes_spared, 87);
             drop(flood);
         }
     }
@@ -227,8 +228,23 @@ async fn programs_that_need_each_dial_lose_none_although_their_shell_has_lost_a_
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
+async fn programs_that_dial_twice_cost_no_other_dial() {
+    for programs in [1, 2, 12] {
+        let fixture = after_losses(&[SHELL]).await;
+        let mut twice = JoinSet::new();
+        for _ in 0..programs {
+            twice.spawn(transport(fixture.clone(), SHELL, 2));
+        }
+        sleep(ms(1)).await;
+        requests(&fixture, (SHELL, hello_offering_http2()), 12, ms(0)).await;
+        twice.join_all().await;
+        assert_eq!(fixture.proxy.stats().handshakes_spared, 0);
+    }
+}
+
+#[tokio::test(crate = "lab::virtual_time")]
 async fn programs_that_give_up_or_refuse_the_certificate_cost_no_other_dial() {
-    for alert in [&[][..], &CLOSE_NOTIFY] {
+    for alert in [&[][..], &CLOSE_NOTIFY, &FINISHED] {
         let fixture = after_losses(&[SHELL]).await;
         let hello = hello_offering_http2();
         let mut first = fixture.dial_from(SHELL, &hello).await;
@@ -254,7 +270,7 @@ async fn each_transport_of_one_cgroup_is_served_and_a_leader_among_them_at_once(
         let begun = Instant::now();
         let renew = || single_request(fixture.clone(), KUBELET, hello_offering_http2());
         assert!(renew().await.is_ok() || renew().await.is_ok());
-        assert!(begun.elapsed() <= 2 * BUSY, "{:?}", begun.elapsed());
+        assert!(begun.elapsed() <= 3 * BUSY, "{:?}", begun.elapsed());
 
         for (took, _) in floods.join_all().await {
             assert!(took <= ms(5_000), "{took:?}");
@@ -321,7 +337,7 @@ async fn dials_that_close_while_they_wait_cost_no_handshake() {
     assert_eq!(fixture.net.dials().len(), 1 + 2);
     assert_eq!(
         cost_of_a_flood(&fixture, KUBELET).await,
-        2,
+        3,
         "a turn is lost"
     );
 }
@@ -349,7 +365,7 @@ async fn the_loss_of_an_inherited_connection_counts_even_if_its_hello_is_unknown
         new.proxy.resume(inherited, 0);
         sleep(ms(10)).await;
         drop(connection);
-        assert_eq!(cost_of_a_flood(&Arc::new(new), KUBELET).await, 2);
+        assert_eq!(cost_of_a_flood(&Arc::new(new), KUBELET).await, 3);
     }
 }
 
