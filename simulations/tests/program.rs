@@ -80,6 +80,7 @@ fn subtle_hangs_and_shutdowns_cost_leases_only_without_prismesh() {
         "control-plane-reboots",
         "pause-at-an-eviction",
         "burst-of-handshakes",
+        "burst-in-one-cgroup",
     ] {
         let printed = expect(&format!("run --cluster {scenario}.yaml"), 0, &[]);
         assert!(

@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use rand::RngExt;
 
 use super::etcd_checks::{EtcdChecks, Readyz};
-use super::load::{HANDSHAKE_WORK, Load, PING_DELAY_PERCENT, REQUEST_WORK};
+use super::load::{HANDSHAKE_WORK, Load, PING_DELAY_PERCENT, REQUEST_WORK, WATCH_WORK};
 use super::tcp::Piece;
 use super::{Core, WorldEvent};
 use crate::sim::model::log::{Checks, ClientKind};
@@ -245,6 +245,8 @@ impl Core {
             served.has_watch = true;
             served.busy_watches = frame.status;
             self.update_work(conn);
+            let further = f64::from(frame.status.saturating_sub(1));
+            self.load(addr).add_work(now, further * WATCH_WORK);
         }
         if matches!(frame.verb, Verb::Watch | Verb::Get) {
             self.load(addr).add_work(now, REQUEST_WORK);

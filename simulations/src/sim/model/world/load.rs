@@ -9,8 +9,10 @@ use crate::sim::model::state::Ms;
 const MAX_BACKLOG: f64 = 10.0;
 /// The work of a TLS handshake, whether a client or a probe causes it.
 pub(super) const HANDSHAKE_WORK: f64 = 0.25;
-/// The work of a request on a new connection, or of opening a client's watches.
+/// The work of a request on a new connection, or of opening a client's first watch.
 pub(super) const REQUEST_WORK: f64 = 1.0;
+/// The work of each further watch. In `bench burst`, that is about half of a handshake.
+pub(super) const WATCH_WORK: f64 = HANDSHAKE_WORK / 2.0;
 /// A ping or a handshake waits for this percentage of the backlog. It needs the CPU only once, and
 /// does not pass API Priority and Fairness.
 pub(super) const PING_DELAY_PERCENT: Ms = 40;
