@@ -187,10 +187,10 @@ rke2() {
     rancher rke2 6443
 }
 
-# microk8s_layout FLAG...: the flags are those of the apiservers. A worker keeps the key that its installation has made.
+# A worker keeps the key that its installation has made.
 microk8s_layout() {
     local data=/var/snap/microk8s/1
-    apiservers 16443 "$@"
+    apiservers 16443
     for node in $nodes; do
         kubeconfig "$node" 127.0.0.1:16443 | put "$node" $data/credentials/kubelet.config
         put "$node" $data/certs/ca.crt <ca.crt
