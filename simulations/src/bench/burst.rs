@@ -161,7 +161,7 @@ impl Trial {
         figures.extend([
             ("informers that listed again", relists as f64),
             (
-                "spare cores before the fault",
+                "spare before the fault, cores",
                 cores * pids.len() as f64 - load,
             ),
             ("extra CPU during the fault, s", extra),

@@ -109,7 +109,7 @@ impl Results {
     pub(super) fn report(&self, suite: Suite) -> String {
         let sums_counts = matches!(suite, Suite::Failover | Suite::Burst);
         let corner = if sums_counts {
-            "sum of all rounds; for times, median (range)"
+            "sum of all rounds; for times and cores, median (range)"
         } else {
             "median (range)"
         };
@@ -126,7 +126,10 @@ impl Results {
         {
             rows.push(vec![format!("**{}**", figures[0].case)]);
             for figure in figures {
-                let is_count = sums_counts && !figure.name.ends_with(", s");
+                let is_count = sums_counts
+                    && ![", s", ", cores"]
+                        .iter()
+                        .any(|unit| figure.name.ends_with(unit));
                 let cells = names().map(|name| match figure.samples.get(name) {
                     Some(samples) if is_count => number(samples.iter().sum()),
                     Some(samples) => spread(samples.clone()),
