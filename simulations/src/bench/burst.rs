@@ -4,10 +4,12 @@
 //! The balancers run one after the other, because the handshakes of one would delay all. The cost of
 //! a connection depends on the machine, so the quotas follow from a measurement of that cost.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use futures_util::future::try_join_all;
 use lab::cluster::{Cluster, ClusterConfig};
 use lab::fault::{Fault, Target};
 use lab::kubernetes::keep_changing_widget;
@@ -28,12 +30,13 @@ const WORKERS: u8 = 6;
 const WITH_POD: &[usize] = &[3, 4, 5, 6];
 /// The watches of each worker's big client.
 const WATCHES: usize = 90;
+const RENEWAL_PERIOD: Duration = secs(2);
 const SAMPLE_CONNECTIONS: u32 = 500;
 const WARM_UP_SECONDS: u64 = 5;
 const FAULT_SECONDS: u64 = 20;
 
 /// The quotas of the remaining apiservers together are enough for so many new connections a second.
-const RATES: [u16; 6] = [200, 130, 100, 80, 60, 45];
+const RATES: [u16; 6] = [130, 100, 80, 60, 45, 30];
 
 struct Trial {
     name: String,
@@ -105,16 +108,26 @@ impl Trial {
         let workers = &deployment.nodes[CONTROL_PLANES.into()..];
         let on_nodes: Vec<_> = workers.iter().map(|node| &node.client).collect();
         let in_pods: Vec<_> = workers.iter().flat_map(|node| &node.pod_client).collect();
-        let mut groups = Vec::new();
-        for (name, figure, clients, leaders, watches) in [
-            ("big", "big clients lost", &on_nodes, 1, WATCHES),
-            ("nodes", "leaders on nodes lost", &on_nodes, 2, 1),
-            ("pods", "leaders in pods lost", &in_pods, 2, 1),
-        ] {
-            let placement = Placement::OnFirst { leaders, watches };
-            let group = Leaders::start(cluster, kubernetes, name, clients, placement).await?;
-            groups.push((figure, group));
-        }
+        // In one process, each big client would notice its reset only after the others' handshakes.
+        let big = on_nodes
+            .chunks(1)
+            .map(|client| ("big clients lost", client, 1, WATCHES));
+        let plans = big.chain([
+            ("leaders on nodes lost", &on_nodes[..], 2, 1),
+            ("leaders in pods lost", &in_pods[..], 2, 1),
+        ]);
+        let starts = plans.zip(0..).map(async |(plan, number)| {
+            let (figure, clients, leaders, watches) = plan;
+            // This spreads the big clients' renewals evenly.
+            sleep(RENEWAL_PERIOD * number / u32::from(WORKERS)).await;
+            let (name, placement) = (
+                format!("group-{number}"),
+                Placement::OnFirst { leaders, watches },
+            );
+            let group = Leaders::start(cluster, kubernetes, &name, clients, placement).await?;
+            anyhow::Ok((figure, group))
+        });
+        let mut groups = try_join_all(starts).await?;
         let remaining = &APISERVERS[1..];
         let cores = self.connections_per_second * cost.as_secs_f64() / remaining.len() as f64;
         let (mut quotas, mut pids) = (Vec::new(), Vec::new());
@@ -132,7 +145,7 @@ impl Trial {
             .wait(options.full_or_smoke(WARM_UP_SECONDS, 1))
             .await;
         // The fault begins at a random point between two renewals.
-        sleep(secs(2).mul_f64(rand::random())).await;
+        sleep(RENEWAL_PERIOD.mul_f64(rand::random())).await;
         for (_, group) in &mut groups {
             let lost = group.incidents()?.lost_leases;
             ensure!(
@@ -151,10 +164,10 @@ impl Trial {
         results.note_busy(began, cpu)?;
         let extra = (used()? - used_before).as_secs_f64() - load * began.elapsed().as_secs_f64();
 
-        let (mut figures, mut longest_gap, mut relists) = (Vec::new(), 0.0, 0);
+        let (mut figures, mut longest_gap, mut relists) = (BTreeMap::new(), 0.0, 0);
         for (figure, group) in &mut groups {
             let incidents = group.incidents()?;
-            figures.push((*figure, incidents.lost_leases as f64));
+            *figures.entry(*figure).or_default() += incidents.lost_leases as f64;
             longest_gap = incidents.longest_renewal_gap.max(longest_gap);
             relists += incidents.relists;
         }
@@ -167,10 +180,10 @@ impl Trial {
             ("extra CPU during the fault, s", extra),
         ]);
         if longest_gap > 0.0 {
-            figures.push((
+            figures.insert(
                 "longest time without a renewal of a kept lease, s",
                 longest_gap,
-            ));
+            );
         }
         results.add(&self.name, deployment.balancer, figures);
         cluster.check_running()
