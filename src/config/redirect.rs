@@ -1,9 +1,11 @@
 //! The addresses and ports of the nftables redirect, shared by the agent and the root service.
 
+use std::io;
 use std::net::SocketAddr;
 
 use super::types::Config;
 use crate::world::address::dialable;
+use crate::world::real::is_own_address;
 
 /// The destination port of heartbeats: TCP connections that the agent makes to each redirected IP
 /// address. The nftables rules redirect clients only while heartbeats keep arriving.
@@ -12,6 +14,9 @@ pub(crate) const HEARTBEAT_PORT: u16 = 7445;
 /// run without interruption for a while (normally 30 s). The nftables rules record that in a set,
 /// which tells the root service that it may reset connections that bypass the agent.
 pub(crate) const STABLE_PORT: u16 = 7446;
+/// These replace the two on loopback, where the agent itself listens at those. IANA has not assigned
+/// them, and no ordinary user can listen there.
+const LOOPBACK_PORTS: [u16; 2] = [4, 6];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Redirect {
@@ -24,12 +29,11 @@ pub(crate) struct Redirect {
 
 impl Redirect {
     pub(crate) fn heartbeat_address(&self, is_stable: bool) -> SocketAddr {
-        let port = if is_stable {
-            STABLE_PORT
-        } else {
-            HEARTBEAT_PORT
+        let ports = match self.address.ip().is_loopback() {
+            true => LOOPBACK_PORTS,
+            false => [HEARTBEAT_PORT, STABLE_PORT],
         };
-        SocketAddr::new(self.address.ip(), port)
+        SocketAddr::new(self.address.ip(), ports[usize::from(is_stable)])
     }
 }
 
@@ -37,6 +41,16 @@ impl Config {
     /// Whether this configuration needs nftables rules, which only the root service can load.
     pub(crate) fn needs_root_service(&self) -> bool {
         self.redirect.is_some() || self.steer_pods.is_some()
+    }
+
+    /// Whether this node is itself the server at `address`, which is then not redirected: it holds that
+    /// VIP, or its apiserver has that port on loopback. Any other server on loopback is a local proxy.
+    pub(crate) fn serves_itself(&self, address: SocketAddr) -> io::Result<bool> {
+        if !address.ip().is_loopback() {
+            return is_own_address(address);
+        }
+        let mut own = self.apiservers.iter().chain(&self.local_apiserver);
+        Ok(own.any(|apiserver| apiserver.port() == address.port()))
     }
 
     /// Pairs each of the load balancer's `resolved` addresses with a listener of the same IP

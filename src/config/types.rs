@@ -206,6 +206,16 @@ impl fmt::Display for Host {
     }
 }
 
+impl HostPort {
+    /// Whether the host is `localhost`, or a loopback address.
+    pub(crate) fn is_localhost(&self) -> bool {
+        match &self.host {
+            Host::Ip(ip) => ip.is_loopback(),
+            Host::Name(name) => name.trim_end_matches('.') == "localhost",
+        }
+    }
+}
+
 impl From<SocketAddr> for HostPort {
     fn from(address: SocketAddr) -> HostPort {
         HostPort {

@@ -1,7 +1,7 @@
 //! Endpoints, their sources and their health states.
 
 use std::fmt;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -15,6 +15,19 @@ pub struct Endpoint(SocketAddr);
 impl Endpoint {
     pub fn addr(self) -> SocketAddr {
         self.0
+    }
+
+    /// Whether this is an address of `localhost`.
+    pub(crate) fn is_localhost(self) -> bool {
+        self.0.ip() == Ipv4Addr::LOCALHOST || self.0.ip() == Ipv6Addr::LOCALHOST
+    }
+
+    /// What operators call a load balancer at this address.
+    pub(crate) fn kind_of_balancer(self) -> &'static str {
+        match self.is_localhost() {
+            true => "local proxy",
+            false => "load balancer",
+        }
     }
 
     /// The short ID of this endpoint in gossip. Each call computes a SHA-256 hash.

@@ -129,7 +129,7 @@ impl Trust {
 }
 
 /// The DNS names and addresses in the server's own certificate.
-pub(super) fn names(chain: &Chain) -> Option<BTreeSet<String>> {
+pub(crate) fn names(chain: &Chain) -> Option<BTreeSet<String>> {
     let certificate = parse(chain.first()?)?;
     let text = |name: &GeneralName<'_>| match *name {
         GeneralName::DNSName(name) => Some(name.to_owned()),

@@ -43,7 +43,7 @@ mod verify;
 pub use dial::dial;
 pub use http::main_failed_check;
 use http::{HTTP1, HTTP2, Http1, Http2Pings};
-pub(crate) use inspection::Inspection;
+pub(crate) use inspection::{Inspection, names as certificate_names};
 pub use kept::KeptConnections;
 pub(crate) use outcome::tls_rejection;
 use read_limit::LimitedStream;

@@ -6,8 +6,8 @@
 //! limit, because the load balancer may still work. If that is down too, they continue for a while,
 //! so that clients can wait out a short outage at the agent.
 //!
-//! An address that this node holds, such as a VIP, is never redirected: its health checks must
-//! reach the real server.
+//! An address that this node serves itself, such as a VIP that it holds, is never redirected: its
+//! health checks must reach the real server. A proxy on loopback counts as a load balancer.
 //!
 //! Each interruption of the redirect starts a waiting period, the *hold-down*. After it, the
 //! redirect is *stable*, and the root service resets the connections that bypassed the agent
@@ -75,7 +75,7 @@ pub(crate) struct Situation<'a> {
     /// Whether the agent listens at the address to which clients are redirected. If not, the
     /// redirect must pause, because any local user could bind that address and receive the clients.
     pub(crate) has_listener: bool,
-    /// Whether the redirected address is assigned to this node, as on the holder of a VIP.
+    /// Whether this node serves the redirected address itself, as the holder of a VIP does.
     pub(crate) is_local: bool,
     pub(crate) routing: &'a Routing,
     /// How much of `max-connections` is in use, in percent.

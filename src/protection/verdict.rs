@@ -500,11 +500,9 @@ fn judge_load_balancer(endpoints: &[Explanation]) -> Option<Finding> {
     if best.state != HealthState::Down {
         return None;
     }
+    let (endpoint, kind) = (best.endpoint, best.endpoint.kind_of_balancer());
     Some(Finding::warning(
-        format!(
-            "the load balancer {} is down: {}",
-            best.endpoint, best.reason
-        ),
+        format!("the {kind} {endpoint} is down: {}", best.reason),
         "check it, because clients without prismesh depend on it",
     ))
 }

@@ -34,6 +34,7 @@ pub(super) enum Topic {
     ProbeToken,
     Endpoint,
     Excluded,
+    Kubelet,
     KubeProxy,
     SharedAddress,
     Hosts,

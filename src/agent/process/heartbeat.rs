@@ -6,7 +6,7 @@
 //! listener. The heartbeat takes the path of a client, so a firewall that would stop clients stops
 //! the heartbeat too. A [`HeartbeatSchedule`] decides when to send heartbeats.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use tracing::{info, warn};
 use crate::admin::status::RedirectStatus;
 use crate::agent::shared::SharedState;
 use crate::agent::state::files;
-use crate::config::redirect::{HEARTBEAT_PORT, Redirect, STABLE_PORT};
+use crate::config::redirect::Redirect;
 use crate::config::{Config, HostPort};
 use crate::gossip::ActionKind;
 use crate::names::Resolved;
@@ -51,8 +51,8 @@ pub(super) struct Heartbeat {
 struct State {
     /// The addresses of this agent's listeners.
     listeners: Vec<SocketAddr>,
-    /// The addresses that the configuration redirects.
-    redirected: BTreeSet<SocketAddr>,
+    /// What the configuration redirects.
+    redirects: Vec<Redirect>,
     /// The heartbeats that were sent but have not yet come back to a listener, by the address
     /// dialled. The channel signals the arrival.
     expected: BTreeMap<SocketAddr, oneshot::Sender<()>>,
@@ -111,8 +111,7 @@ impl Heartbeat {
                     all.entry(*redirect)
                         .or_insert(HeartbeatSchedule::new(redirect.address.into(), has_crashed));
                 }
-                self.state.lock().redirected =
-                    redirects.iter().map(|redirect| redirect.address).collect();
+                self.state.lock().redirects = redirects;
             }
             let ticks = all
                 .iter_mut()
@@ -166,7 +165,7 @@ impl Heartbeat {
         let routing = shared.routing.borrow().clone();
         let is_stopping = self.state.lock().is_stopping;
         // Without an answer, the last one holds.
-        let is_local = shared.world.datagram.is_own_address(redirect.address.ip());
+        let is_local = shared.config.load().serves_itself(redirect.address);
         let situation = Situation {
             is_stopping,
             has_listener: redirect.listener.is_some_and(|addr| self.listens_at(addr)),
@@ -243,11 +242,9 @@ impl Heartbeat {
         }
         // Decide by the destination, not by `expected`, so that a heartbeat that arrives after its
         // timeout is not proxied as a client.
-        [HEARTBEAT_PORT, STABLE_PORT].contains(&to.port())
-            && state
-                .redirected
-                .iter()
-                .any(|address| address.ip() == to.ip())
+        (state.redirects.iter()).any(|redirect| {
+            redirect.heartbeat_address(false) == to || redirect.heartbeat_address(true) == to
+        })
     }
 }
 
@@ -263,7 +260,8 @@ impl Net for Heartbeat {
     }
 
     fn connect(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Stream>>> {
-        if !self.is_used.load(Relaxed) || !self.state.lock().redirected.contains(&to) {
+        let has_target = |redirect: &Redirect| redirect.address == to;
+        if !self.is_used.load(Relaxed) || !self.state.lock().redirects.iter().any(has_target) {
             return RealNet.connect(to);
         }
         Box::pin(real::dial_from_own_port(to))

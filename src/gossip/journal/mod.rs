@@ -5,6 +5,7 @@
 //! node has seen or done. Nothing decides by this record.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -12,6 +13,7 @@ use tracing::info;
 
 use super::actions::{Action, ActionKind, LONGEST_ACTION, RETENTION, Subject};
 use super::message::Record;
+use crate::engine::Endpoint;
 
 mod words;
 
@@ -260,9 +262,12 @@ impl Journal {
     }
 
     fn push(&mut self, began: Instant, topic: Topic, server: String) -> usize {
+        // A node names its own apiserver by the public address, and this node may have no local proxy.
+        let is_local_proxy = (server.parse::<SocketAddr>())
+            .is_ok_and(|address| Endpoint::from(address).is_localhost());
         self.entries.push_back(Entry {
             topic,
-            is_load_balancer: self.load_balancers.contains(&server),
+            is_load_balancer: is_local_proxy || self.load_balancers.contains(&server),
             server,
             began,
             latest: began,

@@ -1,8 +1,10 @@
 //! Puts the journal's entries into words.
 
 use std::fmt::{self, Display, Formatter};
+use std::net::SocketAddr;
 
 use super::{Entry, Sight, Topic};
+use crate::engine::Endpoint;
 use crate::engine::event::ResetReason;
 use crate::gossip::actions::{ActionKind, Subject};
 use crate::support::text::duration;
@@ -29,9 +31,11 @@ impl Entry {
     }
 
     fn server_in_words(&self) -> String {
-        match self.is_load_balancer {
-            true => format!("the load balancer {}", self.server),
-            false => self.server.clone(),
+        match self.server.parse::<SocketAddr>().map(Endpoint::from) {
+            Ok(server) if self.is_load_balancer => {
+                format!("the {} {server}", server.kind_of_balancer())
+            }
+            _ => self.server.clone(),
         }
     }
 
@@ -55,7 +59,7 @@ impl Entry {
                 format!("{who} stayed on {server} (slow), for lack of a better apiserver")
             }
             ActionKind::Rebalanced => format!("{who} rebalanced clients of {server}"),
-            ActionKind::FellBack => format!("{who} fell back to the load balancer"),
+            ActionKind::FellBack => format!("{who} fell back to the load balancer or local proxy"),
             ActionKind::RedirectExpired => format!("the redirect expired on {who}"),
             ActionKind::ResetBypassing => format!("{who} reset clients that bypassed the agent"),
             ActionKind::ResetLost => format!("{who} reset clients that had lost the agent"),

@@ -7,13 +7,13 @@ use std::sync::Arc;
 
 use futures_util::future::try_join_all;
 
+use super::discovery::overlap;
 use crate::config::HostPort;
 use crate::names::LookupError;
 use crate::probe::{Inspection, Trust};
 use crate::protection::verdict::EXCLUSION;
 use crate::root::kubernetes::APISERVER_NAME;
 use crate::root::node::installers::HOSTED_DOMAINS;
-use crate::root::node::resolve::resolve;
 use crate::support::text::{list, printable};
 use crate::world::real::{RealNet, SystemClock};
 use crate::world::shortage::is_caused_by_shortage;
@@ -129,11 +129,7 @@ pub(super) async fn setting_covers_kubelet(
     if setting == *kubelet {
         return Ok(());
     }
-    let (redirected, used) = (resolve(&setting).await?, resolve(kubelet).await?);
-    if redirected.is_empty()
-        || used.is_empty()
-        || used.iter().any(|address| redirected.contains(address))
-    {
+    if overlap(&setting, kubelet).await? != Some(false) {
         return Ok(());
     }
     Err((

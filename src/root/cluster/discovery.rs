@@ -1,5 +1,6 @@
 //! Finds the server that this node's clients use, and decides whether it is redirected.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use anyhow::{Result, anyhow};
@@ -7,9 +8,10 @@ use anyhow::{Result, anyhow};
 use super::checks::{self, NoEndpoint};
 use super::endpoint::{self, LocatedServer, Location};
 use super::{Cluster, ClusterEndpoint, ClusterInputs};
-use crate::config::{Host, HostPort, Settings};
+use crate::config::{HostPort, Settings};
 use crate::root::keys::secret::Shared;
 use crate::root::node::resolve::resolve;
+use crate::root::node::state::Enrolment;
 use crate::world::address::covers;
 use crate::world::real::is_own_address;
 
@@ -49,13 +51,16 @@ impl Cluster {
 
         let mut kubelet = None;
         if !enrolment.is_pod() {
-            kubelet = Some(self.locate(kubeconfig.server.clone(), operator).await?);
+            kubelet = Some(
+                self.locate(kubeconfig.server.clone(), enrolment, operator)
+                    .await?,
+            );
         }
         if let Some(setting) = &operator.redirect {
             if let Some((server, Location::Remote)) = &kubelet {
                 checks::setting_covers_kubelet(setting, server).await?;
             }
-            return Ok(ClusterEndpoint::Redirected(setting.clone()));
+            return Ok(self.follow_setting(setting, inputs)?);
         }
         if enrolment.choices.no_redirect && matches!(kubelet, Some((_, Location::Listener))) {
             return Ok(ClusterEndpoint::Listener);
@@ -64,13 +69,48 @@ impl Cluster {
             Some(Location::Remote) => None,
             location => self.published(inputs, location).await?,
         };
-        match endpoint::choose(kubelet, published, self.own_apiserver.is_some()) {
+        match endpoint::choose(kubelet, published) {
             Ok(_) | Err(ClusterEndpoint::Unknown) if enrolment.choices.no_redirect => {
                 Ok(ClusterEndpoint::Declined)
             }
-            Ok(server) => self.approve(&server, inputs).await,
+            Ok((server, Location::Loopback)) if !enrolment.redirects_loopback => {
+                let has_redirect = self.endpoint.redirect().is_some();
+                let kept = has_redirect.then(|| self.endpoint.clone());
+                Ok(kept.unwrap_or(ClusterEndpoint::Postponed(server.to_string())))
+            }
+            Ok((server, _)) => self.approve(&server, inputs).await,
             Err(other) => Ok(other),
         }
+    }
+
+    /// All nodes can share the setting `redirect`. On loopback, it then names the local proxy of
+    /// workers, but may name the apiserver of a control-plane node.
+    fn follow_setting(&self, setting: &str, inputs: &ClusterInputs<'_>) -> Result<ClusterEndpoint> {
+        let ports = self.own_ports(inputs.enrolment, inputs.operator)?;
+        // k3s has its apiserver one port above the listed one (`APIServerPort` in its pkg/daemons/control).
+        let is_own = |server: HostPort| {
+            server.is_localhost()
+                && (ports.contains(&server.port) || ports.contains(&(server.port - 1)))
+        };
+        Ok(match setting.parse().is_ok_and(is_own) {
+            true => ClusterEndpoint::OwnApiserver,
+            false => ClusterEndpoint::Redirected(setting.to_owned()),
+        })
+    }
+
+    /// The ports at which this node may have an apiserver, even if that is down or was never seen.
+    fn own_ports(&self, enrolment: &Enrolment, operator: &Settings) -> Result<BTreeSet<u16>> {
+        let given = [
+            operator.values("apiservers"),
+            operator.values("local-apiserver"),
+        ]
+        .concat();
+        let mut own: Vec<SocketAddr> = given.iter().flat_map(|address| address.parse()).collect();
+        own.extend(self.own_apiserver);
+        if own.is_empty() && enrolment.is_of_control_plane()? {
+            own = self.apiservers();
+        }
+        Ok(own.iter().map(SocketAddr::port).collect())
     }
 
     /// The cluster-wide API address: from kube-proxy's ConfigMap, else from `cluster-info`, else
@@ -83,7 +123,9 @@ impl Cluster {
         // Without kubelet's server, a useless address is better than none: its check says what is wrong.
         let mut last_resort = None;
         if let Some(server) = inputs.objects.kube_proxy_server() {
-            let kube_proxy = self.locate(server, inputs.operator).await?;
+            let kube_proxy = self
+                .locate(server, inputs.enrolment, inputs.operator)
+                .await?;
             // If kube-proxy points at the agent's listener, look for the load balancer's address in
             // `cluster-info` instead, because other clients may still use it. With `--no-redirect`,
             // that is needed only in a pod, where prismesh cannot see kubelet's server.
@@ -101,10 +143,11 @@ impl Cluster {
         else {
             return Ok(last_resort);
         };
-        // If kubelet uses a proxy on loopback and `server` is an apiserver's own address, ignore
+        // If kubelet's server is on loopback and `server` is an apiserver's own address, ignore
         // `server`. kubespray sets up clusters like that: it writes its first apiserver into
         // `cluster-info`, but no client uses that address.
-        if kubelet == Some(Location::Loopback)
+        if kubelet.is_some()
+            && is_on_loopback(&inputs.kubeconfig.server).await?
             && resolve(&server)
                 .await?
                 .iter()
@@ -115,7 +158,10 @@ impl Cluster {
         if kubelet.is_some() && self.is_one_apiserver(&server, inputs).await? {
             return Ok(None);
         }
-        Ok(Some(self.locate(server, inputs.operator).await?))
+        Ok(Some(
+            self.locate(server, inputs.enrolment, inputs.operator)
+                .await?,
+        ))
     }
 
     /// Whether `server` is the address of one apiserver, for which the others cannot stand in. The
@@ -155,7 +201,28 @@ impl Cluster {
             .any(|certificate| certificate.rejection.is_some()))
     }
 
-    /// kube-proxy's server, if neither the agent nor another proxy on this node stands before it.
+    /// kubelet's server, if that is a local proxy, and another address is redirected.
+    pub(super) async fn find_stray_kubelet(
+        &self,
+        inputs: &ClusterInputs<'_>,
+    ) -> Result<Option<String>> {
+        let Some(redirected) = self
+            .endpoint
+            .server()
+            .filter(|_| !inputs.enrolment.is_pod())
+        else {
+            return Ok(None);
+        };
+        let server = inputs.kubeconfig.server.clone();
+        let (server, location) = self
+            .locate(server, inputs.enrolment, inputs.operator)
+            .await?;
+        let is_stray =
+            location == Location::Loopback && overlap(&server, &redirected).await? == Some(false);
+        Ok(is_stray.then(|| server.to_string()))
+    }
+
+    /// kube-proxy's server, unless that leads to the agent, or is this node's apiserver on loopback.
     pub(super) async fn find_stray_kube_proxy(
         &self,
         inputs: &ClusterInputs<'_>,
@@ -165,20 +232,16 @@ impl Cluster {
         };
         let is_stray = match self.endpoint.server() {
             Some(redirected) if redirected == server => false,
-            Some(redirected) => {
-                let (used, redirected) = (resolve(&server).await?, resolve(&redirected).await?);
+            Some(redirected) => match overlap(&server, &redirected).await? {
                 // While a name does not resolve, nothing new is seen.
-                if used.is_empty() || redirected.is_empty() {
-                    return Ok(self
-                        .stray_kube_proxy
-                        .clone()
-                        .filter(|known| *known == server.to_string()));
+                None => self.stray_kube_proxy == Some(server.to_string()),
+                Some(true) => false,
+                Some(false) if is_on_loopback(&server).await? => {
+                    let located = self.locate(server.clone(), inputs.enrolment, inputs.operator);
+                    located.await?.1 == Location::Loopback
                 }
-                let is_covered = |address: &SocketAddr| {
-                    address.ip().is_loopback() || redirected.contains(address)
-                };
-                !used.iter().any(is_covered)
-            }
+                Some(false) => true,
+            },
             None => {
                 self.endpoint == ClusterEndpoint::OwnApiserver
                     && self.is_one_apiserver(&server, inputs).await?
@@ -219,6 +282,7 @@ impl Cluster {
     pub(super) async fn locate(
         &self,
         server: HostPort,
+        enrolment: &Enrolment,
         operator: &Settings,
     ) -> Result<LocatedServer> {
         let addresses = resolve(&server).await?;
@@ -226,13 +290,11 @@ impl Cluster {
             .overlay(operator)
             .values("listen");
         let mut listeners = listeners.iter().flat_map(|listener| listener.parse());
-        // Other nodes may reach a load balancer by a name that leads this one to its own apiserver.
-        let is_name_of_cluster = matches!(&server.host, Host::Name(name) if !name.trim_end_matches('.').ends_with("localhost"));
         let location = match addresses[..] {
             [first, ..] if first.ip().is_loopback() => {
                 if listeners.any(|listener| covers(listener, first)) {
                     Location::Listener
-                } else if is_name_of_cluster && self.own_apiserver.is_some() {
+                } else if self.own_ports(enrolment, operator)?.contains(&first.port()) {
                     Location::OwnApiserver
                 } else {
                     Location::Loopback
@@ -308,8 +370,7 @@ impl Cluster {
             // `prismesh enable` works during an outage. But if an earlier check refused the
             // redirect, keep refusing.
             if !has_answered && matches!(self.endpoint, ClusterEndpoint::Refused { .. }) {
-                let reason =
-                    format!("the load balancer {server} does not answer, and cannot be checked");
+                let reason = format!("{server} does not answer, and cannot be checked");
                 return Err(NoEndpoint::Refused((
                     reason,
                     "repair it, or run `prismesh enable`, or replace the chart's pod",
@@ -321,4 +382,16 @@ impl Cluster {
         }
         Ok(ClusterEndpoint::Redirected(server.to_string()))
     }
+}
+
+async fn is_on_loopback(server: &HostPort) -> Result<bool> {
+    let addresses = resolve(server).await?;
+    Ok(addresses.iter().any(|address| address.ip().is_loopback()))
+}
+
+/// Whether two servers have an address in common; [`None`] while a name does not resolve.
+pub(super) async fn overlap(one: &HostPort, other: &HostPort) -> Result<Option<bool>> {
+    let (one, other) = (resolve(one).await?, resolve(other).await?);
+    let is_known = !one.is_empty() && !other.is_empty();
+    Ok(is_known.then(|| one.iter().any(|address| other.contains(address))))
 }

@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::config::HostPort;
-use crate::protection::verdict::Finding;
+use crate::config::{Host, HostPort};
+use crate::protection::verdict::{Finding, Level};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -16,10 +16,12 @@ pub(crate) enum ClusterEndpoint {
     OnlyApiserver(String),
     /// The clients' kubeconfig already names the agent's listener, so nothing needs redirecting.
     Listener,
-    /// The clients use this node's apiserver. That address cannot be redirected, because the other
-    /// apiservers' certificates do not cover it.
+    /// The clients use this node's apiserver. That address is not redirected, because the other
+    /// apiservers' certificates may not cover it, and its health checks must reach it.
     OwnApiserver,
-    LocalProxy(String),
+    /// This address is redirected from the next `enable` on: see `Enrolment::redirects_loopback`.
+    #[serde(rename = "local-proxy")]
+    Postponed(String),
     /// `--no-redirect` is given.
     Declined,
     Refused {
@@ -32,8 +34,9 @@ pub(crate) enum ClusterEndpoint {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Location {
     Listener,
-    Loopback,
     OwnApiserver,
+    /// A proxy on loopback.
+    Loopback,
     /// An address of this node that is none of the above, such as a VIP that the node holds now.
     OwnAddress,
     Remote,
@@ -47,21 +50,28 @@ pub(super) type LocatedServer = (HostPort, Location);
 pub(super) fn choose(
     kubelet: Option<LocatedServer>,
     published: Option<LocatedServer>,
-    is_control_plane: bool,
-) -> Result<HostPort, ClusterEndpoint> {
+) -> Result<LocatedServer, ClusterEndpoint> {
     use Location::{Listener, Loopback, OwnAddress, OwnApiserver, Remote};
     match (kubelet, published) {
-        (Some((server, Remote)), _)
-        | (_, Some((server, Remote | OwnAddress)))
-        | (Some((server, OwnAddress)), _) => Ok(server),
+        // `localhost` includes kubelet's address, as with k0s.
+        (
+            Some((own, Loopback)),
+            Some(
+                server @ (
+                    HostPort {
+                        host: Host::Name(_),
+                        port,
+                    },
+                    Loopback,
+                ),
+            ),
+        ) if port == own.port => Ok(server),
+        (Some(server @ (_, Remote | Loopback)), _)
+        | (_, Some(server @ (_, Remote | OwnAddress)))
+        | (Some(server @ (_, OwnAddress)), _) => Ok(server),
         (Some((_, Listener)), _) | (_, Some((_, Listener))) => Err(ClusterEndpoint::Listener),
-        // kube-proxy's ConfigMap and `cluster-info` apply to all nodes. A loopback address there
-        // can work only if each worker runs a local proxy.
-        (_, Some((server, Loopback))) => Err(ClusterEndpoint::LocalProxy(server.to_string())),
-        (Some((server, Loopback)), _) if !is_control_plane => {
-            Err(ClusterEndpoint::LocalProxy(server.to_string()))
-        }
-        (Some((_, Loopback | OwnApiserver)), _) | (_, Some((_, OwnApiserver))) => {
+        (_, Some(server @ (_, Loopback))) => Ok(server),
+        (Some((_, OwnApiserver)), _) | (_, Some((_, OwnApiserver))) => {
             Err(ClusterEndpoint::OwnApiserver)
         }
         (None, None) => Err(ClusterEndpoint::Unknown),
@@ -87,23 +97,26 @@ impl ClusterEndpoint {
     /// says whether `--pods` is on.
     pub(crate) fn finding(&self, has_pods: bool) -> Option<Finding> {
         use ClusterEndpoint::{
-            Declined, Listener, LocalProxy, OnlyApiserver, OwnApiserver, Redirected, Refused,
+            Declined, Listener, OnlyApiserver, OwnApiserver, Postponed, Redirected, Refused,
             Unknown,
         };
         const PODS: &str =
             "give `prismesh enable` the flag --pods, or the chart the value pods=true";
         Some(match self {
             Redirected(_) | Listener => return None,
-            OwnApiserver | LocalProxy(_) | Declined if has_pods => return None,
+            OwnApiserver | Declined if has_pods => return None,
             OwnApiserver => Finding::warning(
-                "this node's clients use a server on the node itself, such as its own apiserver, so nothing is redirected here, and only pods benefit",
+                "this node's clients use its own apiserver, so nothing is redirected here, and only pods benefit",
                 PODS,
             ),
-            LocalProxy(server) => Finding::unprotected(
-                format!(
-                    "this node's clients have a local proxy at {server} already, so only pods benefit"
-                ),
-                PODS,
+            Postponed(server) => Finding::new(
+                if has_pods {
+                    Level::Protected
+                } else {
+                    Level::Unprotected
+                },
+                format!("the local proxy {server} is not redirected yet"),
+                "run `prismesh enable`, or keep it so with `prismesh enable --no-redirect`",
             ),
             Declined => Finding::degraded(
                 "the redirect is turned off, so only clients that are pointed at the agent's listener are protected",
@@ -118,8 +131,8 @@ impl ClusterEndpoint {
             Refused { reason, remedy } => Finding::unprotected(reason, remedy),
             Unknown => {
                 let reason = "the cluster's endpoint is unknown: neither kube-proxy's ConfigMap nor cluster-info has named it";
-                let remedy = "write kubelet's server in the setting `redirect` (the chart's config.redirect). If kubelet has a \
-                              local proxy, only pods benefit: use --pods --no-redirect (pods=true, redirect=false)";
+                let remedy = "write kubelet's server in the setting `redirect` (the chart's config.redirect), such as \
+                              127.0.0.1:6444 with k3s, or 127.0.0.1:6443 with RKE2";
                 if has_pods {
                     Finding::degraded(reason, remedy)
                 } else {
@@ -139,27 +152,44 @@ mod tests {
     fn kubelet_says_what_to_protect_unless_its_server_is_on_this_node() {
         #[rustfmt::skip]
         let table = [
-            ("a worker", Some(Remote), Some(Remote), false, "kubelet:1"),
-            ("kubeadm's control plane", Some(OwnApiserver), Some(Remote), true, "published:1"),
-            ("the chart", None, Some(Remote), false, "published:1"),
-            ("the chart on k3s", None, None, false, "Unknown"),
-            ("the holder of a VIP", Some(OwnApiserver), Some(OwnAddress), true, "published:1"),
-            ("a holder without kube-proxy", Some(OwnAddress), None, true, "kubelet:1"),
-            ("the node that is the endpoint", Some(OwnApiserver), Some(OwnApiserver), true, "OwnApiserver"),
-            ("kOps' control plane", Some(Loopback), None, true, "OwnApiserver"),
-            ("kubespray's control plane", Some(Loopback), Some(Loopback), true, "LocalProxy"),
-            ("k3s' worker", Some(Loopback), None, false, "LocalProxy"),
-            ("a proxy for kubelet alone", Some(Loopback), Some(Remote), false, "published:1"),
-            ("no load balancer", Some(OwnApiserver), Some(Listener), true, "Listener"),
+            ("a worker", Some(Remote), Some(Remote), "kubelet:1"),
+            ("kubeadm's control plane", Some(OwnApiserver), Some(Remote), "published:1"),
+            ("the chart", None, Some(Remote), "published:1"),
+            ("the chart on k3s", None, None, "Unknown"),
+            ("the holder of a VIP", Some(OwnApiserver), Some(OwnAddress), "published:1"),
+            ("a holder without kube-proxy", Some(OwnAddress), None, "kubelet:1"),
+            ("the node that is the endpoint", Some(OwnApiserver), Some(OwnApiserver), "OwnApiserver"),
+            ("kOps' control plane", Some(OwnApiserver), None, "OwnApiserver"),
+            ("the chart on kubespray", None, Some(Loopback), "published:1"),
+            ("a control plane with a local proxy", Some(OwnApiserver), Some(Loopback), "published:1"),
+            ("k3s' worker", Some(Loopback), None, "kubelet:1"),
+            ("a proxy for kubelet alone", Some(Loopback), Some(Remote), "kubelet:1"),
+            ("a proxy for kube-proxy alone", Some(Remote), Some(Loopback), "kubelet:1"),
+            ("no load balancer", Some(OwnApiserver), Some(Listener), "Listener"),
+            ("a proxy that nobody uses", Some(Listener), Some(Loopback), "Listener"),
         ];
-        for (case, kubelet, published, is_control_plane, expected) in table {
+        for (case, kubelet, published, expected) in table {
             let kubelet = "kubelet:1".parse().ok().zip(kubelet);
             let published = "published:1".parse().ok().zip(published);
-            let chosen = match choose(kubelet, published, is_control_plane) {
-                Ok(server) => server.to_string(),
+            let chosen = match choose(kubelet, published) {
+                Ok((server, _)) => server.to_string(),
                 Err(other) => format!("{other:?}"),
             };
             assert!(chosen.starts_with(expected), "{case}: {chosen}");
+        }
+    }
+
+    #[test]
+    fn the_name_of_a_local_proxy_is_preferred_to_one_of_its_addresses() {
+        for (kubelet, published, expected) in [
+            ("127.0.0.1:7443", "localhost:7443", "localhost:7443"),
+            ("localhost:6443", "127.0.0.1:6443", "localhost:6443"),
+            ("[::1]:6443", "127.0.0.1:6443", "[::1]:6443"),
+            ("127.0.0.1:8443", "localhost:7443", "127.0.0.1:8443"),
+        ] {
+            let local = |server: &str| Some((server.parse().unwrap(), Loopback));
+            let (chosen, _) = choose(local(kubelet), local(published)).unwrap();
+            assert_eq!(chosen.to_string(), expected);
         }
     }
 }

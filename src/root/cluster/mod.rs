@@ -55,6 +55,9 @@ pub(crate) struct Cluster {
     pub(crate) departed: BTreeMap<SocketAddr, u32>,
     /// This node's apiserver; [`None`] on a worker. Stays set while the apiserver is down.
     pub(crate) own_apiserver: Option<SocketAddr>,
+    /// Whether that is an external address, which NAT leads to this node.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_behind_nat: bool,
     pub(crate) cluster_ip: Option<SocketAddr>,
     pub(crate) endpoint: ClusterEndpoint,
     /// The `tls-server-name` in kubelet's kubeconfig. If it changes, the apiservers' certificates
@@ -66,6 +69,9 @@ pub(crate) struct Cluster {
     /// The server in kube-proxy's ConfigMap, if its connections to that server bypass the agent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) stray_kube_proxy: Option<String>,
+    /// kubelet's local proxy, if another address is redirected instead.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) stray_kubelet: Option<String>,
     /// While nothing is redirected, a name that all apiservers' certificates cover.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) common_name: Option<String>,
@@ -135,7 +141,9 @@ impl Cluster {
         operator: &Settings,
         mut published: Vec<HostPort>,
     ) -> Result<Vec<HostPort>> {
-        let (server, location) = self.locate(kubeconfig.server.clone(), operator).await?;
+        let (server, location) = self
+            .locate(kubeconfig.server.clone(), enrolment, operator)
+            .await?;
         if !enrolment.is_pod() {
             // The operator has chosen this server, and keeps it current.
             if location == Location::Remote {
@@ -187,6 +195,12 @@ impl Cluster {
             inputs.kubeconfig,
         )
         .await?;
+        self.is_behind_nat = false;
+        if !self.has_apiserver(inputs.operator) {
+            self.own_apiserver =
+                own_apiserver::find_behind_nat(&self.apiservers(), inputs.enrolment)?;
+            self.is_behind_nat = self.own_apiserver.is_some();
+        }
         self.shared = own_apiserver::held(self.listed.iter().copied())?;
         let announced = inputs.operator.values("apiservers");
         self.shared.retain(|address| {
@@ -203,6 +217,7 @@ impl Cluster {
         };
         self.tls_server_name = inputs.kubeconfig.tls_server_name();
         self.stray_kube_proxy = self.find_stray_kube_proxy(inputs).await?;
+        self.stray_kubelet = self.find_stray_kubelet(inputs).await?;
         if self.endpoint.redirect().is_some()
             || matches!(self.endpoint, ClusterEndpoint::Refused { .. })
         {
@@ -234,6 +249,17 @@ impl Cluster {
         kubeconfig
     }
 
+    /// Fails if kubelet's connections to its local proxy bypass the agent.
+    pub(crate) fn check_kubelet(&self) -> Result<(), Finding> {
+        let Some(server) = &self.stray_kubelet else {
+            return Ok(());
+        };
+        Err(Finding::warning(
+            format!("kubelet uses the local proxy {server}, which is not redirected"),
+            "to redirect that instead, remove any setting `redirect`, and run `prismesh enable`",
+        ))
+    }
+
     /// Fails if kube-proxy would lose the API with one server.
     pub(crate) fn check_kube_proxy(&self) -> Result<(), Finding> {
         let Some(server) = &self.stray_kube_proxy else {
@@ -249,6 +275,10 @@ impl Cluster {
             // The command would tie the kube-proxy of every node to that apiserver.
             Some(endpoint) if is_apiserver(endpoint) => format!(
                 "this node's kubelet names the apiserver {endpoint}; give kubelet and kube-proxy the load balancer's address"
+            ),
+            // Other nodes may have no proxy there.
+            Some(endpoint) if self.endpoint.server().is_some_and(|server| server.is_localhost()) => format!(
+                "if all nodes have a proxy at {endpoint}, put that into the ConfigMap, and restart kube-proxy"
             ),
             Some(endpoint) => format!(
                 "run `kubectl -n kube-system get configmap kube-proxy -o yaml | \

@@ -15,12 +15,15 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::checks::certificates;
-use crate::config::HostPort;
+use crate::config::{HostPort, MAX_FILE_BYTES, ca};
 use crate::engine::policy::DIAL_TIMEOUT;
+use crate::probe::certificate_names;
 use crate::root::kubernetes::Kubeconfig;
+use crate::root::node::installers::RANCHER_KUBELET_CERTIFICATE;
 use crate::root::node::resolve::resolve;
+use crate::root::node::state::{ApiAccess, Enrolment};
 use crate::world::real::socket_table::{listening_users, peer_user};
-use crate::world::real::{is_own_address, source_for};
+use crate::world::real::{exists, is_own_address, read_file, source_for};
 use crate::world::shortage::is_shortage;
 
 /// How likely an address is the one that this node's apiserver advertises. Field order is priority.
@@ -98,6 +101,29 @@ pub(super) async fn find(
         .max()
         .map(|(_, address)| address)
         .or(known))
+}
+
+/// The one of `apiservers` that has an external address of this server of k3s or RKE2. Those
+/// advertise their `--node-external-ip`, and write it into kubelet's certificate, which only root can change.
+pub(super) fn find_behind_nat(
+    apiservers: &[SocketAddr],
+    node: &Enrolment,
+) -> Result<Option<SocketAddr>> {
+    let ApiAccess::Machine { kubeconfig } = &node.access else {
+        return Ok(None);
+    };
+    let path = kubeconfig.with_file_name(RANCHER_KUBELET_CERTIFICATE);
+    if !exists(&path)? || !node.is_of_control_plane()? {
+        return Ok(None);
+    }
+    let chain = ca::certificates_in(&read_file(&path, MAX_FILE_BYTES)?);
+    let names = certificate_names(&chain).unwrap_or_default();
+    for &address in apiservers {
+        if names.contains(&address.ip().to_string()) && !is_own_address(address)? {
+            return Ok(Some(address));
+        }
+    }
+    Ok(None)
 }
 
 /// The user and the certificate's names of the local process that answers at `address` like an

@@ -19,7 +19,7 @@ use super::POLL_INTERVAL;
 use super::interruption::unless_interrupted;
 use crate::admin::Status;
 use crate::config::{Config, HostPort};
-use crate::engine::Source;
+use crate::engine::{Endpoint, Source};
 use crate::protection::verdict::{Finding, Level};
 use crate::report::output::{Failure, Text, Tone, print, print_json};
 use crate::root::kubernetes::{Client, Kubeconfig, explain, is_refused};
@@ -103,7 +103,7 @@ impl Drill {
             .redirect
             .as_ref()
             .context("this node has no redirect, so a drill would prove nothing")?;
-        let mut report = DrillResult::prepare(host).await?;
+        let mut report = DrillResult::prepare(&config, host).await?;
         let reader = LeaseReader::new(&config, host)
             .await
             .context("kubelet's lease cannot be read before the drill")?;
@@ -114,7 +114,7 @@ impl Drill {
             ask()?;
             // Check again, because the state may have changed while the prompt waited for the
             // operator.
-            report = DrillResult::prepare(host).await?;
+            report = DrillResult::prepare(&config, host).await?;
         }
         let result = unless_interrupted(self.cut_and_check(&reader, &mut report)).await;
         report.failure = result.err().map(|error| format!("{error:#}"));
@@ -183,7 +183,11 @@ async fn wait_for_recovery(addresses: &[SocketAddr]) {
 }
 
 /// The load balancer's addresses: those that its name has now, and those that are still redirected.
-async fn addresses_to_cut(host: &HostPort, status: &Status) -> Result<Vec<SocketAddr>> {
+async fn addresses_to_cut(
+    config: &Config,
+    host: &HostPort,
+    status: &Status,
+) -> Result<Vec<SocketAddr>> {
     let mut addresses = real::routable(resolve(host).await?);
     ensure!(!addresses.is_empty(), "{host} has no address");
     let redirected = active_addresses()?.into_iter();
@@ -192,7 +196,7 @@ async fn addresses_to_cut(host: &HostPort, status: &Status) -> Result<Vec<Socket
     addresses.dedup();
     for address in &addresses {
         ensure!(
-            !real::is_own_address(*address)?,
+            !config.serves_itself(*address)?,
             "this node holds the address {address}, so it cannot be cut from it; run the drill on another node"
         );
         ensure!(
@@ -214,7 +218,11 @@ fn is_apiserver(address: SocketAddr, status: &Status) -> bool {
 
 /// Fails if kubelet could reach a load balancer while `addresses` are blocked, because a lease
 /// renewal would then prove nothing.
-async fn check_kubelet_is_cut(addresses: &[SocketAddr], status: &Status) -> Result<()> {
+async fn check_kubelet_is_cut(
+    config: &Config,
+    addresses: &[SocketAddr],
+    status: &Status,
+) -> Result<()> {
     let file = ClientFile::read(&kubelet_file()?)?;
     let server = &file
         .address()
@@ -229,7 +237,8 @@ async fn check_kubelet_is_cut(addresses: &[SocketAddr], status: &Status) -> Resu
     for address in resolve(server).await? {
         ensure!(
             addresses.contains(&address)
-                || real::is_own_address(address)?
+                || config.serves_itself(address)?
+                || real::reaches(address, &status.listen)?
                 || is_apiserver(address, status),
             "it uses {address}, which is not redirected"
         );
@@ -316,9 +325,9 @@ fn duration_for(lease_seconds: i32) -> Result<Duration> {
 
 impl DrillResult {
     /// Checks the node before a drill. Fails if the drill would do harm, or would prove nothing.
-    async fn prepare(host: &HostPort) -> Result<DrillResult> {
+    async fn prepare(config: &Config, host: &HostPort) -> Result<DrillResult> {
         let status = agent_status().await?;
-        let addresses = addresses_to_cut(host, &status).await?;
+        let addresses = addresses_to_cut(config, host, &status).await?;
         let verdict = &status.verdict;
         ensure!(
             verdict.level != Level::Unprotected,
@@ -332,7 +341,7 @@ impl DrillResult {
                 format!("the lease proves nothing unless kubelet uses {host}, without a proxy"),
             ));
         } else {
-            let checked = check_kubelet_is_cut(&addresses, &status).await;
+            let checked = check_kubelet_is_cut(config, &addresses, &status).await;
             checked.context("the drill would not cut kubelet")?;
             for program in bypassing_programs(&addresses)? {
                 let reason = format!("{program} bypasses the agent");
@@ -369,7 +378,8 @@ impl DrillResult {
         match &self.failure {
             None => {
                 let result = format!(
-                    "without the load balancer, kubelet has renewed its lease, and {} new connections have worked.",
+                    "without the {}, kubelet has renewed its lease, and {} new connections have worked.",
+                    Endpoint::from(self.addresses[0]).kind_of_balancer(),
                     self.connections
                 );
                 text.item(Tone::Good.paint("passed:"), 8, &result);

@@ -48,8 +48,13 @@ pub(crate) const SERVICE_ACCOUNT_KEYS: &[&str] = &[
     "/var/lib/k0s/pki/sa.key",
     "/var/lib/rancher/k3s/server/tls/service.key",
     "/var/lib/rancher/rke2/server/tls/service.key",
-    "/var/snap/microk8s/current/certs/serviceaccount.key",
+    KEY_OF_ANY_NODE,
 ];
+/// The workers of MicroK8s keep an unrelated key from their installation.
+pub(crate) const KEY_OF_ANY_NODE: &str = "/var/snap/microk8s/current/certs/serviceaccount.key";
+
+/// With k3s and RKE2, this file is beside kubelet's kubeconfig.
+pub(crate) const RANCHER_KUBELET_CERTIFICATE: &str = "serving-kubelet.crt";
 
 /// DNS suffixes that identify a hosted control plane. We cannot use the Kubernetes version for
 /// that, because self-managed distributions also have versions with `-eks-` or `-gke`.

@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use super::choices::Choices;
+use super::installers::{KEY_OF_ANY_NODE, SERVICE_ACCOUNT_KEYS, first_existing};
 use crate::admin::Status;
 use crate::config::{AGENT_FILE, Config, MAX_FILE_BYTES, Settings, Sources};
 use crate::support::json_file::{self, Undecodable};
@@ -193,6 +194,10 @@ impl Writer {
 pub(crate) struct Enrolment {
     pub(crate) access: ApiAccess,
     pub(crate) choices: Choices,
+    /// False if the `enable` of 0.1.0-rc.2 has written this, which left a local proxy alone. A new
+    /// redirect resets connections, which an upgrade must not do.
+    #[serde(default)]
+    pub(crate) redirects_loopback: bool,
 }
 
 /// How the root service authenticates to the Kubernetes API.
@@ -219,6 +224,16 @@ impl Enrolment {
 
     pub(crate) fn is_pod(&self) -> bool {
         matches!(self.access, ApiAccess::Pod { .. })
+    }
+
+    /// Whether this node is set up as a control-plane node, whether or not an apiserver runs on it.
+    pub(crate) fn is_of_control_plane(&self) -> Result<bool> {
+        if let ApiAccess::Pod { manages_keys, .. } = self.access {
+            return Ok(manages_keys);
+        }
+        let given = self.choices.service_account_key.as_deref();
+        let key = given.or(first_existing(SERVICE_ACCOUNT_KEYS)?);
+        Ok(key.is_some_and(|path| path != Path::new(KEY_OF_ANY_NODE) && !is_deleted(path)))
     }
 
     pub(crate) fn has_credentials(&self) -> bool {

@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 
 use super::nftables::HeaderSide::Destination;
 use super::nftables::{Field, Hook, SetKey, Table};
-use super::rules::{BEFORE_FIREWALL, LOOPBACK, tcp};
+use super::rules::{BEFORE_FIREWALL, tcp, unless_held};
 
 const CUT: &str = "cut";
 const NO_RULES: &str =
@@ -33,12 +33,8 @@ impl Cut {
             // This chain runs after DNAT, so it does not drop packets that are redirected to the
             // agent.
             table.chain("output", ("filter", Hook::Output, BEFORE_FIREWALL));
-            // Exempt loopback traffic: if the VIP moves to this node during the drill, its local
-            // health checks must pass.
-            let rule = tcp(&table)
-                .found_in(Field::Socket(Destination), CUT)
-                .differs(Field::OutputInterface, &LOOPBACK)
-                .drop();
+            let rule = tcp(&table).found_in(Field::Socket(Destination), CUT);
+            let rule = unless_held(rule, *any).drop();
             table.add("output", "the load balancer does not answer", &rule);
             table.overwrite(CUT, &own).context(NO_RULES)?;
         }

@@ -202,7 +202,8 @@ pub(crate) fn bypassing_programs(addresses: &[SocketAddr]) -> Result<BTreeSet<Ho
     let mut sockets = BTreeMap::new();
     for socket in Socket::all(&[], addresses)? {
         let other_end = conntrack::other_end([socket.local, socket.remote])?;
-        let is_local = other_end.map_or(Ok(false), |[server, _]| real::is_own_address(server))?;
+        let translated = other_end.filter(|[server, _]| *server != socket.remote);
+        let is_local = translated.map_or(Ok(false), |[server, _]| real::is_own_address(server))?;
         if socket.is_open() && !is_local {
             sockets.insert(socket.inode.into(), socket.user);
         }

@@ -48,7 +48,7 @@ const TCP: [u8; 1] = [6];
 pub(crate) const SYN: [u8; 1] = [0x02];
 const PUSH: [u8; 1] = [0x08];
 /// The index of the interface through which the node reaches its own addresses.
-pub(super) const LOOPBACK: [u8; 4] = 1_u32.to_ne_bytes();
+const LOOPBACK: [u8; 4] = 1_u32.to_ne_bytes();
 /// The conntrack status bits `IPS_SRC_NAT | IPS_DST_NAT`.
 const TRANSLATED: [u8; 4] = 0x30_u32.to_ne_bytes();
 
@@ -129,6 +129,15 @@ pub(crate) fn packets(table: &Table, side: HeaderSide, address: SocketAddr) -> R
         .is(Field::Port(side), &address.port().to_be_bytes())
 }
 
+/// Lets `rule` skip a VIP from the moment in which it has moved to this node, because its local health
+/// checks must reach the real server. A local proxy is always on this node.
+pub(super) fn unless_held(rule: Rule, address: SocketAddr) -> Rule {
+    if address.ip().is_loopback() {
+        return rule;
+    }
+    rule.differs(Field::OutputInterface, &LOOPBACK)
+}
+
 /// Adds the rules that redirect clients of `address` to `listener`.
 ///
 /// The rules also record each redirected connection in an nftables set. If `conntrack -F` deletes
@@ -141,14 +150,12 @@ fn add_client_rules(table: &mut Table, address: SocketAddr, listener: SocketAddr
     let client = packets(table, Destination, address);
     let syn = client.clone().has_bit(Field::TcpFlags, &SYN, true);
 
-    // Do not redirect connections that the agent makes. Skip loopback traffic too: if the VIP has
-    // just moved to this node, local health checks of the VIP must not be answered via the agent.
+    // Do not redirect connections that the agent makes.
     let rule = syn
         .clone()
         .found_in(Field::Ip(Destination), ACTIVE)
-        .differs(Field::User, user)
-        .differs(Field::OutputInterface, &LOOPBACK)
-        .translate(Destination, listener);
+        .differs(Field::User, user);
+    let rule = unless_held(rule, address).translate(Destination, listener);
     table.add("nat-output", "a new connection goes to the agent", &rule);
 
     let rule = syn.change(clients, SetOperation::Delete, Field::Socket(Source));

@@ -94,6 +94,7 @@ impl PodOptions {
                 dedicated_port: self.dedicated_port,
                 ..Choices::default()
             },
+            redirects_loopback: true,
         };
         let writer = Writer::lock(agent.group).await?;
         writer.write(File::Enrolment, Some(&node.to_json()?))?;

@@ -9,13 +9,16 @@ use std::path::PathBuf;
 
 use anyhow::{Error, Result, anyhow, bail};
 
-use crate::config::{AGENT_FILE, ConfigError, MAX_FILE_BYTES, OPERATOR_FILE, Settings, ca};
+use crate::config::{
+    AGENT_FILE, ConfigError, HostPort, MAX_FILE_BYTES, OPERATOR_FILE, Settings, ca,
+};
 use crate::gossip::crypto::Keyring;
 use crate::protection::verdict::Finding;
 use crate::root::cluster::{Cluster, ClusterEndpoint};
 use crate::root::keys::secret::{DEFAULT_CLUSTER, SealingKey, Shared};
 use crate::root::node::choices::Choices;
 use crate::root::node::state::File;
+use crate::world::address::{dialable, wildcard_for};
 
 /// The inputs that the root service has read from disk. `desired` computes the agent's config from
 /// them.
@@ -129,6 +132,13 @@ pub(crate) fn agent_settings(mut settings: Settings, node: &Node) -> Result<Sett
                 let problem = format!("the Secret names the cluster {}", secret.cluster);
                 bail!(settings.error("cluster", problem, "remove this setting"));
             }
+            if member.cluster.endpoint == ClusterEndpoint::OwnApiserver {
+                settings.redirect.take_if(|server| {
+                    server
+                        .parse()
+                        .is_ok_and(|server: HostPort| server.is_localhost())
+                });
+            }
             settings = found_settings(member, &settings)?.overlay(&settings);
             let keyring = match (settings.apiservers.as_deref(), &member.secret) {
                 (Some([_, ..]), _) => member.control_plane_keyring(),
@@ -219,6 +229,10 @@ fn found_settings(member: &MemberNode, operator: &Settings) -> Result<Settings> 
         && (awaits_keys || member.control_plane_keyring().is_some())
     {
         found.apiservers = Some(vec![own.to_string()]);
+        if cluster.is_behind_nat {
+            let loopback = dialable(wildcard_for(own)).ip();
+            found.local_apiserver = Some(SocketAddr::new(loopback, own.port()).to_string());
+        }
     }
     if member.choices.pods && !matches!(cluster.endpoint, ClusterEndpoint::Refused { .. }) {
         found.steer_pods = cluster.cluster_ip.map(|address| address.to_string());

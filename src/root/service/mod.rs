@@ -180,6 +180,7 @@ fn assess(node: &Enrolment, cluster: &Cluster, problems: &Problems) {
         Topic::KubeProxy,
         &cluster.check_kube_proxy().map_err(Into::into),
     );
+    problems.update(Topic::Kubelet, &cluster.check_kubelet().map_err(Into::into));
     problems.update(
         Topic::SharedAddress,
         &cluster.check_shared().map_err(Into::into),

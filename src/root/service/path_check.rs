@@ -155,7 +155,7 @@ async fn check_host(
     }
     let mut redirects = Vec::new();
     for redirect in config.redirects(&addresses) {
-        if !real::is_own_address(redirect.address)? {
+        if !config.serves_itself(redirect.address)? {
             redirects.push(redirect);
         }
     }

@@ -199,11 +199,14 @@ fn columns<'a>(nodes: &[Peer<'_>], known: &'a [Explanation]) -> Vec<Column<'a>> 
             node.record.endpoints.clone(),
         );
     }
-    add(
-        "load balancer",
-        ColumnKind::LoadBalancer,
-        from(Source::LoadBalancer).collect(),
-    );
+    let balancers = Vec::from_iter(from(Source::LoadBalancer));
+    if let Some(first) = balancers.first() {
+        add(
+            first.kind_of_balancer(),
+            ColumnKind::LoadBalancer,
+            balancers,
+        );
+    }
     // Addresses from other sources, such as the on-disk cache, get a column only while they receive
     // new connections.
     let in_use = known

@@ -8,6 +8,7 @@ use futures_util::future::join_all;
 use super::outcome::Outcome;
 use crate::admin::Status;
 use crate::config::Config;
+use crate::engine::Endpoint;
 use crate::probe::{Inspection, Trust};
 use crate::report::status::named;
 use crate::root::node::resolve::resolve;
@@ -60,6 +61,12 @@ pub(super) async fn certificates_and_clock(
             .map(|(addr, name)| trust.inspect(&RealNet, *addr, *name)),
     )
     .await;
+    // `localhost` has two addresses, and a local proxy may listen at only one.
+    let is_localhost = |addr: &SocketAddr| Endpoint::from(*addr).is_localhost();
+    let local_ports: BTreeSet<u16> = (server_names.keys().zip(&results))
+        .filter(|(addr, result)| is_localhost(addr) && result.is_ok())
+        .map(|(addr, _)| addr.port())
+        .collect();
     for (addr, result) in server_names.keys().zip(results) {
         let name = named(status, *addr);
         match result {
@@ -67,6 +74,7 @@ pub(super) async fn certificates_and_clock(
                 found.insert(name, inspection);
             }
             Err(_) if status.is_some_and(|status| status.may_have_left(addr.ip())) => {}
+            Err(_) if is_localhost(addr) && local_ports.contains(&addr.port()) => {}
             Err(reason) => failures.push(format!("{name} cannot be checked: {reason:#}")),
         }
     }

@@ -52,11 +52,12 @@ async fn can_use_agent(
     if listener.is_none() && file.find_server(&redirected).await?.is_none() {
         let text = format!("it uses {server} without the agent");
         // kubeadm points the kubelet of a control-plane node at that node's apiserver.
-        let is_remote = match resolve(&server).await?.first() {
+        let is_balancer = match resolve(&server).await?.first() {
+            Some(address) if address.ip().is_loopback() => !status.is_control_plane(),
             Some(address) => !is_own_address(*address)?,
             None => false,
         };
-        return Ok(if is_remote && !redirected.is_empty() {
+        return Ok(if is_balancer && !redirected.is_empty() {
             Outcome::Warning(text)
         } else {
             Outcome::Skipped(text)

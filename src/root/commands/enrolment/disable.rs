@@ -16,6 +16,7 @@ use super::install::Installation;
 use super::units::{self, AGENT, ROOT_SERVICE};
 use crate::admin::Status;
 use crate::config::{OPERATOR_FILE, Settings};
+use crate::engine::Endpoint;
 use crate::engine::event::{ProbeLimits, ProbeOutcome, ProbeRequest};
 use crate::probe::{TlsProber, Trust};
 use crate::protection::verdict::CONFIRMATION_TIME;
@@ -166,8 +167,12 @@ async fn own_refusal() -> Result<Option<String>> {
             limits: ProbeLimits::OF_PROBES,
         })
     };
-    let mut problem = "its name does not resolve".to_owned();
-    for result in join_all(resolve(server).await?.iter().map(probe)).await {
+    let (mut kind, mut problem) = ("load balancer", "its name does not resolve".to_owned());
+    let addresses = resolve(server).await?;
+    for (address, result) in addresses
+        .iter()
+        .zip(join_all(addresses.iter().map(probe)).await)
+    {
         // An apiserver may refuse an anonymous probe.
         if let ProbeOutcome::Status {
             code: 200 | 401 | 403,
@@ -176,10 +181,11 @@ async fn own_refusal() -> Result<Option<String>> {
         {
             return Ok(None);
         }
+        kind = Endpoint::from(*address).kind_of_balancer();
         problem = result.outcome.to_string();
     }
     Ok(Some(format!(
-        "the load balancer {server} does not work ({problem}), so this node could lose the API. Repair it first"
+        "the {kind} {server} does not work ({problem}), so this node could lose the API. Repair it first"
     )))
 }
 
@@ -206,11 +212,9 @@ fn refusal(status: &Status) -> Option<String> {
             list(&unchecked)
         ));
     }
-    if faults.is_empty() {
-        return None;
-    }
+    let kind = Endpoint::from(status.active_redirects().next()?.address).kind_of_balancer();
     Some(format!(
-        "the load balancer {}, so this node could lose the API. Repair it first",
+        "the {kind} {}, so this node could lose the API. Repair it first",
         list(&faults)
     ))
 }

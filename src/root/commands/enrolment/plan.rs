@@ -335,6 +335,7 @@ fn enrolment(options: &Options) -> Result<(Enrolment, PathBuf)> {
             kubeconfig: kubeconfig.clone(),
         },
         choices: options.choices(previous.map(|node| node.choices).unwrap_or_default()),
+        redirects_loopback: true,
     };
     Ok((node, kubeconfig))
 }

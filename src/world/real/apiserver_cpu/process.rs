@@ -10,13 +10,14 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
-use procfs::process::{FDTarget, Process, all_processes_with_root};
+use procfs::process::{FDTarget, Process, Status, all_processes_with_root};
 
 use crate::world::real::datagram::is_own_address;
 use crate::world::real::socket_table::{Listening, listener_at, listener_bound_to};
 
 /// The processes that contain an apiserver: the usual one, that of k3s, and that of MicroK8s.
-const NAMES: [&str; 3] = ["kube-apiserver", "k3s-server", "kubelite"];
+const NAMES: [&str; 3] = ["kube-apiserver", K3S, "kubelite"];
+const K3S: &str = "k3s-server";
 /// Each of those has more threads. A setuid program, which any user can start under any name, has fewer.
 const MIN_THREADS: u64 = 5;
 
@@ -25,6 +26,28 @@ pub(super) struct Apiserver {
     pub(super) process: Process,
     /// The address and its socket, if they are in this process's network.
     listener: Option<(SocketAddr, Listening)>,
+}
+
+/// How a process has one of the [`NAMES`]. The later variant is the better evidence.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Name {
+    Own,
+    /// With `--log`, k3s starts `/proc/self/exe`, and only waits for it (pkg/cli/cmds/log_linux.go).
+    OfParent,
+}
+
+impl Name {
+    fn of(status: &Status, proc: &Path) -> Option<Name> {
+        if status.threads < MIN_THREADS {
+            return None;
+        }
+        if status.name != "exe" {
+            return NAMES.contains(&&*status.name).then_some(Name::Own);
+        }
+        let parent = Process::new_with_root(proc.join(status.ppid.to_string()));
+        let parent = parent.and_then(|parent| parent.status()).ok()?;
+        (parent.name == K3S && parent.ruid == status.ruid).then_some(Name::OfParent)
+    }
 }
 
 /// Identifies a network namespace.
@@ -46,9 +69,8 @@ impl Apiserver {
                 && [status.ruid, status.euid] == [listener.user; 2]
                 && network(&process) == Some(its_network)
             {
-                let has_name = NAMES.contains(&&*status.name) && status.threads >= MIN_THREADS;
-                let evidence = (holds(&process, listener), has_name);
-                candidates.extend((evidence != (false, false)).then_some((evidence, process)));
+                let evidence = (holds(&process, listener), Name::of(&status, proc));
+                candidates.extend((evidence != (false, None)).then_some((evidence, process)));
             }
         }
         let best = candidates.iter().map(|(evidence, _)| *evidence).max();
@@ -128,5 +150,26 @@ mod tests {
         assert!(!found.still_listens());
         let error = Apiserver::find(proc, address).err().unwrap().to_string();
         assert!(error.contains("no process on this machine"), "{error}");
+    }
+
+    #[test]
+    fn the_child_of_k3s_counts_instead_of_its_parent() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let proc = tempfile::tempdir().unwrap();
+        let own = std::fs::read_to_string("/proc/self/status").unwrap();
+        let found_after = |pid: i32, name: &str, parent: i32| {
+            let directory = proc.path().join(pid.to_string());
+            std::fs::create_dir(&directory).unwrap();
+            std::os::unix::fs::symlink("/proc/self/net", directory.join("net")).unwrap();
+            // The last line of a key counts.
+            let status = format!("{own}Name:\t{name}\nPPid:\t{parent}\nThreads:\t9\n");
+            std::fs::write(directory.join("status"), status).unwrap();
+            let found = Apiserver::find(proc.path(), listener.local_addr().unwrap());
+            found.ok().map(|found| found.process.pid)
+        };
+        assert_eq!(found_after(10, "runc", 1), None);
+        assert_eq!(found_after(11, "exe", 10), None);
+        assert_eq!(found_after(20, "k3s-server", 1), Some(20));
+        assert_eq!(found_after(21, "exe", 20), Some(21));
     }
 }

@@ -16,6 +16,7 @@ use crate::support::*;
 mod api;
 mod firewall;
 mod host;
+mod local_proxy;
 mod local_users;
 mod node;
 mod passthrough;

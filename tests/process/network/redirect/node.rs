@@ -148,7 +148,10 @@ impl Node {
     /// rules.
     pub(super) async fn new(address: &str) -> Result<Node> {
         shell(NETWORK)?;
-        let listener = inside("servers", || TcpListener::bind(address))?;
+        let listener = match address.parse::<SocketAddr>()?.ip().is_loopback() {
+            true => TcpListener::bind(address)?,
+            false => inside("servers", || TcpListener::bind(address))?,
+        };
         let (keep, accepted) = mpsc::channel();
         thread::spawn(move || {
             for mut stream in listener.incoming().flatten() {
