@@ -12,7 +12,8 @@ use lab::kubernetes::build_go;
 
 use super::{Options, Suite, matches_any};
 
-const PEERS: [(&str, Kind); 9] = [
+const PEERS: [(&str, Kind); 10] = [
+    ("prismesh on top of nginx", Kind::PrismeshOnNginx),
     ("prismesh on its own port", Kind::PrismeshOnItsPort),
     ("prismesh's checks alone", Kind::PrismeshBypassed),
     ("KubePrism", Kind::KubePrism),
@@ -41,6 +42,8 @@ pub(super) enum Kind {
     /// The agents run, but the clients connect to the load balancer. This separates the cost of the
     /// checks from the effect of the decisions.
     PrismeshBypassed,
+    /// As with kubespray: the clients dial nginx on loopback, and are redirected.
+    PrismeshOnNginx,
     KubePrism,
     Nginx,
     /// HAProxy with a health check every 15 s. It keeps the connections to a failed apiserver open.
@@ -61,7 +64,10 @@ impl Kind {
     pub(super) fn is_prismesh(self) -> bool {
         matches!(
             self,
-            Kind::Prismesh | Kind::PrismeshOnItsPort | Kind::PrismeshBypassed
+            Kind::Prismesh
+                | Kind::PrismeshOnItsPort
+                | Kind::PrismeshBypassed
+                | Kind::PrismeshOnNginx
         )
     }
 }
@@ -78,7 +84,7 @@ pub(super) async fn find_all(prismesh: &Path, options: &Options) -> Result<Vec<B
             continue;
         }
         let program = match kind {
-            Kind::PrismeshOnItsPort | Kind::PrismeshBypassed | Kind::Nothing => prismesh.to_owned(),
+            kind if kind.is_prismesh() || kind == Kind::Nothing => prismesh.to_owned(),
             Kind::KubePrism => {
                 let source = concat!(env!("CARGO_MANIFEST_DIR"), "/kubeprism");
                 build_go(source, &["-ldflags=-s -w"]).await?
@@ -136,6 +142,7 @@ impl Balancer {
     pub(super) fn takes_part_in(&self, suite: Suite) -> bool {
         match self.kind {
             Kind::PrismeshBypassed => suite == Suite::Overload,
+            Kind::PrismeshOnNginx => suite == Suite::Failover,
             // In these two suites, each balancer adds to the machine's load or to the duration.
             kind if suite == Suite::Overload => {
                 matches!(kind, Kind::Prismesh | Kind::PatientHaproxy | Kind::Nothing)
@@ -164,6 +171,9 @@ impl Balancer {
     ) -> Result<Vec<String>> {
         let apiservers = &cluster.apiserver_addrs();
         let (flags, config) = match self.kind {
+            Kind::Nginx | Kind::PrismeshOnNginx => {
+                ("-e stderr -c", nginx_config(lab, listen, apiservers)?)
+            }
             kind if kind.is_prismesh() || kind == Kind::Nothing => return Ok(Vec::new()),
             Kind::KubePrism => {
                 let mut addrs = vec![listen];
@@ -173,46 +183,41 @@ impl Balancer {
                 addrs.extend(apiservers);
                 return Ok(addrs.iter().map(ToString::to_string).collect());
             }
-            Kind::Nginx => ("-e stderr -c", self.nginx_config(lab, listen, apiservers)?),
             // `-W` starts HAProxy's master process, which a reload needs.
             _ => ("-W -db -f", haproxy_config(self.kind, listen, apiservers)),
         };
         let file = lab.write("balancer.conf", config)?.display().to_string();
         Ok(flags.split(' ').map(str::to_owned).chain([file]).collect())
     }
+}
 
-    /// The values of kubespray's nginx-proxy, which has no health checks.
-    fn nginx_config(
-        &self,
-        lab: &Lab,
-        listen: SocketAddr,
-        apiservers: &[SocketAddr],
-    ) -> Result<String> {
-        let mut module = String::new();
-        let build = output(&self.program, "-V")?;
-        if build.contains("--with-stream=dynamic") {
-            let mut options = build.split_whitespace();
-            let dir = options.find_map(|option| option.strip_prefix("--modules-path="));
-            let file = Path::new(dir.unwrap_or_default()).join("ngx_stream_module.so");
-            ensure!(file.exists(), "install the stream module of nginx");
-            module = format!("load_module {};", file.display());
-        }
-        let servers: String = apiservers
-            .iter()
-            .map(|addr| format!("server {addr};"))
-            .collect();
-        Ok(format!(
-            "{module}
-            daemon off; user root; pid {}; error_log stderr notice;
-            worker_processes 2;
-            events {{ worker_connections 16384; multi_accept on; }}
-            stream {{
-                upstream apiservers {{ least_conn; {servers} }}
-                server {{ listen {listen}; proxy_pass apiservers; proxy_connect_timeout 1s; proxy_timeout 10m; }}
-            }}",
-            lab.path("nginx.pid").display()
-        ))
+
+/// The values of kubespray's nginx-proxy, which has no health checks.
+fn nginx_config(lab: &Lab, listen: SocketAddr, apiservers: &[SocketAddr]) -> Result<String> {
+    let mut module = String::new();
+    let build = output(&installed("nginx")?, "-V")?;
+    if build.contains("--with-stream=dynamic") {
+        let mut options = build.split_whitespace();
+        let dir = options.find_map(|option| option.strip_prefix("--modules-path="));
+        let file = Path::new(dir.unwrap_or_default()).join("ngx_stream_module.so");
+        ensure!(file.exists(), "install the stream module of nginx");
+        module = format!("load_module {};", file.display());
     }
+    let servers: String = apiservers
+        .iter()
+        .map(|addr| format!("server {addr};"))
+        .collect();
+    Ok(format!(
+            "{module}
+        daemon off; user root; pid {}; error_log stderr notice;
+        worker_processes 2;
+        events {{ worker_connections 16384; multi_accept on; }}
+        stream {{
+            upstream apiservers {{ least_conn; {servers} }}
+            server {{ listen {listen}; proxy_pass apiservers; proxy_connect_timeout 1s; proxy_timeout 10m; }}
+        }}",
+        lab.path("nginx.pid").display()
+        ))
 }
 
 /// HAProxy's configuration. Each apiserver is also listed as a backup without health checks, so

@@ -24,12 +24,14 @@ use lab::{Lab, procfs};
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::time::sleep;
 
-use super::balancer::{Balancer, Kind};
+use super::balancer::{Balancer, Kind, installed};
 
 /// The first nodes of a cluster are its control-plane nodes.
 pub(super) const CONTROL_PLANES: u8 = 3;
 /// The central HAProxy shares the address of the load balancer, and its faults.
 const CENTRAL_PORT: u16 = 8443;
+/// The port of nginx below prismesh.
+const LOCAL_PROXY_PORT: u16 = 7443;
 
 /// A cluster of real API servers, whose nodes a [`Deployment`] adds.
 pub(super) fn real_cluster(prismesh: &Balancer, kubernetes: &Path) -> ClusterConfig {
@@ -47,7 +49,9 @@ pub(super) struct Deployment<'b> {
     pub(super) nodes: Vec<Node>,
     /// The process of [`Kind::CentralHaproxy`].
     pub(super) central: Option<Process>,
-    /// The balancer's command-line arguments; empty for prismesh.
+    /// The nodes' nginx, with [`Kind::PrismeshOnNginx`].
+    local_proxies: Vec<Process>,
+    /// The command-line arguments of a balancer other than prismesh.
     arguments: Vec<String>,
     /// Its directory holds the logs, and for prismesh also the keyring and a copy of the program.
     lab: Lab,
@@ -89,12 +93,14 @@ impl<'b> Deployment<'b> {
             Kind::Nothing if !cluster.has_load_balancer() => apiservers[0],
             Kind::Nothing | Kind::Prismesh | Kind::PrismeshBypassed => load_balancer,
             Kind::CentralHaproxy => SocketAddr::new(load_balancer.ip(), CENTRAL_PORT),
+            Kind::PrismeshOnNginx => (Ipv4Addr::LOCALHOST, LOCAL_PROXY_PORT).into(),
             _ => (Ipv4Addr::LOCALHOST, PROXY_PORT).into(),
         };
         let mut deployment = Deployment {
             balancer,
             nodes: Vec::new(),
             central: None,
+            local_proxies: Vec::new(),
             arguments: balancer.configure(&lab, dialled, cluster)?,
             lab,
         };
@@ -114,11 +120,25 @@ impl<'b> Deployment<'b> {
                 if has_pod {
                     agent = agent.flag("--steer-pods", CLUSTER_IP.to_string());
                 }
+                if balancer.kind == Kind::PrismeshOnNginx {
+                    let name = format!("localhost:{LOCAL_PROXY_PORT}");
+                    agent = agent
+                        .without_flag("--load-balancer")
+                        .flag("--redirect", name);
+                }
                 let redirect = (balancer.kind == Kind::Prismesh).then_some(load_balancer);
                 Host::WithRootService(Box::new(Machine::install(lab, &agent, redirect)?))
             } else {
                 Host::Plain(NodeNetwork::create(&lab.subnet, ip)?)
             };
+            if balancer.kind == Kind::PrismeshOnNginx {
+                let mut nginx = process::command(installed("nginx")?);
+                nginx.args(&deployment.arguments);
+                let start = || Process::start(&format!("{name}-nginx"), lab.dir(), nginx);
+                deployment
+                    .local_proxies
+                    .push(host.namespace().enter(start)??);
+            }
             let pod_client = has_pod.then(|| host.add_pod(cluster)).transpose()?;
             let client = cluster.lab.client_of(dialled, "/livez")?;
             deployment.nodes.push(Node {
@@ -144,7 +164,8 @@ impl<'b> Deployment<'b> {
             let serves = async || {
                 if self.balancer.kind.is_prismesh() {
                     let status = Status::fetch(SocketAddr::new(node.ip, ADMIN_PORT)).await?;
-                    let needs_redirect = self.balancer.kind == Kind::Prismesh;
+                    let needs_redirect =
+                        matches!(self.balancer.kind, Kind::Prismesh | Kind::PrismeshOnNginx);
                     ensure!(status.is_redirecting() == needs_redirect, "{status:?}");
                     ensure!(status.are_ready(apiservers), "{status:?}");
                 }
@@ -230,7 +251,8 @@ impl<'b> Deployment<'b> {
                 machine.root_service.check_running()?;
             }
         }
-        self.central.iter_mut().try_for_each(Process::check_running)
+        (self.central.iter_mut().chain(&mut self.local_proxies))
+            .try_for_each(Process::check_running)
     }
 }
 
