@@ -15,7 +15,7 @@
 //!   orders on both sides of a partition, the later one wins, unless its whole side has restarted since. Before the
 //!   first order, nodes have the generation 0, whose age begins with the first agent.
 
-use std::cmp::Reverse;
+use std::cmp::{Ordering, Reverse};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -140,37 +140,57 @@ impl Pause {
 
     fn merge(&mut self, now: Instant, order: PauseOrder, estimated_age_s: Option<u32>) -> bool {
         let order = order.beatable();
-        let (own, believed) = (self.measured(now), self.order(now));
-        let estimate = estimated_age_s.map(|age_s| order.with_age(age_s));
-        if order.rank() != own.rank() {
-            let is_plausible = |estimate: PauseOrder| match own.generation {
-                0 => !estimate.left().is_zero(),
-                _ => estimate.age_s <= believed.age_s.saturating_add(AGE_TOLERANCE_S),
-            };
-            let is_news = order.rank() > own.rank() && estimate.is_none_or(is_plausible);
-            if is_news {
-                self.replace(now, order, estimated_age_s);
+        match order.rank().cmp(&self.order.rank()) {
+            Ordering::Less => false,
+            Ordering::Equal => self.merge_age(now, order.age_s, estimated_age_s),
+            Ordering::Greater => {
+                let estimate = estimated_age_s.map(|age_s| order.with_age(age_s));
+                let is_news = estimate.is_none_or(|estimate| self.is_plausible(now, estimate));
+                if is_news {
+                    self.replace(now, order, estimated_age_s);
+                }
+                is_news
             }
-            return is_news;
         }
+    }
 
-        let agrees = |estimate: &PauseOrder| {
-            estimate.age_s.abs_diff(believed.age_s) <= ESTIMATE_TOLERANCE_S
-                || estimate.left().is_zero() && believed.left().is_zero()
-        };
-        let confirmed_age_s = match estimate {
-            _ if !self.is_estimate() => None,
-            None => Some(order.age_s),
-            _ => (estimate.filter(agrees)).map(|estimate| estimate.age_s.min(believed.age_s)),
-        };
-        if confirmed_age_s.is_none() && order.age_s <= own.age_s.saturating_add(AGE_TOLERANCE_S) {
+    /// Whether one node's estimate of a higher order is news.
+    fn is_plausible(&self, now: Instant, estimate: PauseOrder) -> bool {
+        match self.order.generation {
+            0 => !estimate.left().is_zero(),
+            _ => estimate.age_s <= self.order(now).age_s.saturating_add(AGE_TOLERANCE_S),
+        }
+    }
+
+    /// Takes over another node's ages of the order that this node has.
+    fn merge_age(&mut self, now: Instant, age_s: u32, estimated_age_s: Option<u32>) -> bool {
+        let (own, believed_s) = (self.measured(now), self.order(now).age_s);
+        if let Some(confirmed_s) = self.confirmed_age_s(now, age_s, estimated_age_s) {
+            self.replace(now, own.with_age(confirmed_s.max(own.age_s)), None);
+        } else if age_s > own.age_s.saturating_add(AGE_TOLERANCE_S) {
+            let estimated_age_s = self.is_estimate().then_some(believed_s.max(age_s));
+            self.replace(now, own.with_age(age_s), estimated_age_s);
+        } else {
             return false;
         }
-        let age_s = confirmed_age_s.unwrap_or(order.age_s).max(own.age_s);
-        let keeps_estimate = self.is_estimate() && confirmed_age_s.is_none();
-        let estimated_age_s = keeps_estimate.then_some(believed.age_s.max(age_s));
-        self.replace(now, own.with_age(age_s), estimated_age_s);
         !own.left().is_zero()
+    }
+
+    /// The age that replaces this node's estimate, if another node has measured it, or agrees.
+    fn confirmed_age_s(
+        &self,
+        now: Instant,
+        age_s: u32,
+        estimated_age_s: Option<u32>,
+    ) -> Option<u32> {
+        let believed = self.is_estimate().then(|| self.order(now))?;
+        let Some(other_s) = estimated_age_s else {
+            return Some(age_s);
+        };
+        let lower = believed.with_age(other_s.min(believed.age_s));
+        let agrees =
+            other_s.abs_diff(believed.age_s) <= ESTIMATE_TOLERANCE_S || lower.left().is_zero();
+        agrees.then_some(lower.age_s)
     }
 
     fn replace(&mut self, now: Instant, order: PauseOrder, estimated_age_s: Option<u32>) {

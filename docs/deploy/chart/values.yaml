@@ -7,7 +7,7 @@ image:
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
-# Redirects the load balancer's address, which kubelet and kube-proxy use, to the agent.
+# Redirects the address of the load balancer or the local proxy, which kubelet and kube-proxy use, to the agent.
 redirect: true
 # Set this if the load balancer's port is 443, and serves no other site, except by TLS name.
 dedicatedPort: false

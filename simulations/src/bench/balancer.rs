@@ -191,7 +191,6 @@ impl Balancer {
     }
 }
 
-
 /// The values of kubespray's nginx-proxy, which has no health checks.
 fn nginx_config(lab: &Lab, listen: SocketAddr, apiservers: &[SocketAddr]) -> Result<String> {
     let mut module = String::new();

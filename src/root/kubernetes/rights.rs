@@ -3,6 +3,7 @@
 //! A probe token has no bindings of its own. But without RBAC, as in MicroK8s by default, every token is an
 //! administrator's, and some clusters bind a role to all service accounts.
 
+use std::fmt::Debug;
 use std::net::SocketAddr;
 
 use anyhow::{Context as _, Result};
@@ -10,8 +11,10 @@ use k8s_openapi::api::authorization::v1::{
     ResourceAttributes, ResourceRule, SelfSubjectAccessReview, SelfSubjectRulesReview,
     SubjectRulesReviewStatus,
 };
-use kube::Api;
 use kube::api::PostParams;
+use kube::{Api, Resource};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use super::client::{Client, explain};
 use super::kubeconfig::Kubeconfig;
@@ -27,6 +30,7 @@ const PUBLIC_RESOURCES: [&str; 4] = [
 ];
 /// The beginnings of the paths that show a control-plane node's logs, or an apiserver's memory.
 const PRIVATE_PATHS: [&str; 4] = ["*", "/*", "/logs", "/debug"];
+const NO_STATUS: &str = "the API names no rights";
 
 /// One of the further rights that `token` has in the whole cluster or in `kube-system`, such as
 /// `get, list on secrets`. [`None`] if it has none.
@@ -38,13 +42,7 @@ pub(crate) async fn excess(
     let client = Client::new(&kubeconfig.with_token(token), apiservers)?.kube;
     let mut review = SelfSubjectRulesReview::default();
     review.spec.namespace = Some(NAMESPACE.into());
-    let answer = Api::all(client.clone())
-        .create(&PostParams::default(), &review)
-        .await;
-    let rules = answer
-        .map_err(explain)?
-        .status
-        .context("the API names no rights")?;
+    let rules = ask(&client, review).await?.status.context(NO_STATUS)?;
     if let found @ Some(_) = excess_in(&rules) {
         return Ok(found);
     } else if !rules.incomplete {
@@ -59,14 +57,18 @@ pub(crate) async fn excess(
         verb: Some("get".into()),
         ..ResourceAttributes::default()
     });
-    let answer = Api::all(client)
-        .create(&PostParams::default(), &review)
-        .await;
-    let access = answer
-        .map_err(explain)?
-        .status
-        .context("the API names no rights")?;
+    let access = ask(&client, review).await?.status.context(NO_STATUS)?;
     Ok(access.allowed.then(|| "get on secrets".to_owned()))
+}
+
+async fn ask<K>(client: &kube::Client, review: K) -> Result<K>
+where
+    K: Resource<DynamicType = ()> + Clone + Debug + Serialize + DeserializeOwned,
+{
+    let api = Api::all(client.clone());
+    api.create(&PostParams::default(), &review)
+        .await
+        .map_err(explain)
 }
 
 fn excess_in(rules: &SubjectRulesReviewStatus) -> Option<String> {

@@ -135,12 +135,12 @@ no-endpoint() {
 }
 
 local-proxy() {
-    step "With a proxy on each node, as kubespray has it, the pods are Ready only with pods=true"
+    step "A proxy on each node is refused, because kubeadm's certificates lack its address"
     each "$nodes" start_haproxy 6444
     publish_server 127.0.0.1:6444
     apply_chart
-    worker_is_refused 'only pods benefit.*pods=true'
-    apply_chart pods=true
+    worker_is_refused 'clients of 127.0.0.1:6444 would reject'
+    apply_chart pods=true,redirect=false
     rolls_out
     # This cluster has one apiserver.
     each "$nodes" gets_verdict degraded 'pods have nowhere else to go'

@@ -74,8 +74,8 @@ outlasts_cp_1() {
 
 # Parts whose apiservers have the same flags are neighbours, which saves restarts.
 (($#)) || set -- lone-worker no-udp outage flags membership hosts-entry https-proxy roles own-address shared-address certificates-dir credentials false-kubelets rbac secret \
-    loopback-name silent-name-server dead-webhooks careful-disable late-load-balancer other-names vagrant other-subnet \
-    openshift kubespray k3s rke2 k0s k0s-external-address hosted short-list kops microk8s no-rbac
+    loopback-name silent-name-server dead-webhooks careful-disable late-load-balancer other-names vagrant other-subnet tunnel \
+    openshift kubespray own-proxies enabled-before k3s rke2 k0s k0s-node-local k3s-behind-nat k0s-external-address hosted short-list kops microk8s no-rbac
 start_cluster
 for part in "$@"; do
     "$part"

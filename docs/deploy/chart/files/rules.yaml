@@ -55,8 +55,8 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: At least half of the nodes get no ready answer through the load balancer
-          description: "Clients without prismesh, such as laptops and CI, depend on it. `prismesh status` shows how it fails."
+          summary: At least half of the nodes get no ready answer through the load balancer or their local proxy
+          description: "Clients without prismesh depend on it, and so does a node whose agent fails. `prismesh status` shows how it fails."
       - alert: PrismeshApiserverNotReady
         expr: >-
           min by (cluster, job, endpoint) (

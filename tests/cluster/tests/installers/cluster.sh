@@ -15,7 +15,7 @@ start_cluster() {
     issue admin /O=system:masters/CN=admin
     for node in $nodes; do issue "$node" "/O=system:nodes/CN=system:node:$node"; done
     issue apiserver /CN=kube-apiserver \
-        -addext "subjectAltName=$(printf 'IP:%s,' 10.88.0.{10,11,12} 10.96.0.1 127.0.0.1)DNS:kubernetes,DNS:kubernetes.default.svc,DNS:localhost,$(printf 'DNS:%s,' api.{internal,cluster}.test)DNS:a.eks.amazonaws.com"
+        -addext "subjectAltName=$(printf 'IP:%s,' 10.88.0.{10,11,12,13} 10.96.0.1 127.0.0.1 ::1)DNS:kubernetes,DNS:kubernetes.default.svc,DNS:localhost,$(printf 'DNS:%s,' api.{internal,cluster}.test)DNS:a.eks.amazonaws.com"
     echo 'kubelet-token,system:node:worker-1,1,system:nodes' >tokens.csv
     each "lb $nodes" start_machine
     each "$nodes" install_package
@@ -87,11 +87,12 @@ start_load_balancer() {
     within 30 request lb "$endpoint"
 }
 
-# start_local_proxy PORT: an installer's own proxy on worker-1.
+# start_local_proxy ADDRESS:PORT [MACHINE]: an installer's own proxy, by default on worker-1.
 start_local_proxy() {
-    proxy_configuration "127.0.0.1:$1" >local-proxy.cfg
-    start_unit worker-1 part-proxy haproxy -f /shared/local-proxy.cfg
-    within 30 request worker-1 "127.0.0.1:$1"
+    local machine=${2-worker-1}
+    proxy_configuration "$1" >"local-proxy-$machine.cfg"
+    start_unit "$machine" part-proxy haproxy -f "/shared/local-proxy-$machine.cfg"
+    within 30 request "$machine" "localhost:${1##*:}"
 }
 
 # start_kubelet MACHINE "ARGUMENTS" [PREFIX...]: an idle process with kubelet's name. The prefix has options of systemd-run, or a command.

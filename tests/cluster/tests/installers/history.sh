@@ -131,6 +131,27 @@ other-subnet() {
     outlasts_load_balancer worker-1
 }
 
+tunnel() {
+    local node began
+    step "The apiservers advertise addresses inside a tunnel, and the load balancer is outside it"
+    kubeadm_layout
+    running=''
+    each "$nodes" join_old_subnet
+    for node in $control_planes; do start_apiserver "$node" --advertise-address "$(address "$node" | sed s/88/90/)"; done
+    within 60 prints ' 10.90.0.11:6443,10.90.0.12:6443 ' kubectl get endpoints kubernetes
+    enable_nodes_with
+    start_unit worker-1 part-watch curl --silent --http1.1 --no-buffer --output /run/watched --cacert /shared/ca.crt \
+        --cert /shared/admin.crt --key /shared/admin.key "'https://$endpoint/api/v1/namespaces?watch=1'"
+    within 30 on worker-1 test -s /run/watched
+    on worker-1 iptables -I INPUT -i old -j DROP
+    began=$SECONDS
+    within 40 exits_with '3|4' on worker-1 systemctl is-active part-watch
+    echo "        the worker's tunnel is silent, and its watch over HTTP/1.1 was reset after $((SECONDS - began)) s"
+    request worker-1 "$endpoint"
+    on worker-1 iptables -D INPUT -i old -j DROP
+    each "$nodes" on ip link delete old
+}
+
 silent-name-server() {
     step "The first name server is silent, and there are five search domains"
     kubeadm_layout api.cluster.test:6443

@@ -135,32 +135,110 @@ pods_are_protected() {
     each "lb worker-1" on iptables -D "$rule"
 }
 
-only_pods_gain() {
-    refuses worker-1 'only pods benefit.*--pods'
+redirect_of() { on "$1" sed -n "'s/^redirect: //p'" $state/agent.yaml | tr -d '"'; }
+
+# outlasts_local_proxy SERVER...: only the redirect can answer worker-1.
+outlasts_local_proxy() {
+    on worker-1 systemctl stop part-proxy
+    for server in "$@"; do request worker-1 "$server"; done
+    becomes worker-1 protected 'the local proxy .* is down'
+}
+
+# only_workers_are_redirected SERVER: the control-plane nodes use their own apiserver on loopback.
+only_workers_are_redirected() {
     enable_nodes_with --pods
+    [[ $(redirect_of worker-1) == "$1" ]]
+    each "$control_planes" has_no_table
     pods_are_protected
+    outlasts_local_proxy "$1"
+}
+
+# kubespray_layout KUBELETS_SERVER
+kubespray_layout() {
+    apiservers 6443
+    each "$nodes" on 'mkdir -p /etc/kubernetes/ssl; ln -s /etc/kubernetes/{ssl,pki}; chown daemon /etc/kubernetes'
+    endpoint=127.0.0.1:6443 each "$control_planes" kubeadm_node 127.0.0.1:6443
+    kubeadm_node worker-1 "$1"
+    start_local_proxy 127.0.0.1:6443
+    publish_for_kube_proxy 127.0.0.1:6443
+    publish_cluster_info 10.88.0.11:6443
 }
 
 kubespray() {
     step "kubespray: a local proxy, pki is a link, and cluster-info names an address that no kubelet uses"
-    apiservers 6443
-    each "$nodes" on 'mkdir -p /etc/kubernetes/ssl; ln -s /etc/kubernetes/{ssl,pki}; chown daemon /etc/kubernetes'
-    endpoint=127.0.0.1:6443 each "$control_planes" kubeadm_node 127.0.0.1:6443
-    kubeadm_node worker-1 localhost:6443
-    start_local_proxy 6443
-    publish_for_kube_proxy 127.0.0.1:6443
-    publish_cluster_info 10.88.0.11:6443
-    refuses cp-1 'only pods benefit'
-    only_pods_gain
-    lacks '^redirect:' on worker-1 cat $state/agent.yaml
-    # As with Cilium in place of kube-proxy.
+    kubespray_layout 127.0.0.1:6443
+    only_workers_are_redirected 127.0.0.1:6443
+
+    step "Without kube-proxy, a control-plane node is enabled while its apiserver is down and unlisted"
     quietly kubectl -n kube-system delete configmap kube-proxy
-    fails_with 'only pods benefit' on worker-1 "set -o pipefail; prismesh enable --no-pods 2>&1 | tr -s ' \n' ' '"
+    quietly on cp-1 prismesh disable --force
+    on cp-1 systemctl stop apiserver
+    within 60 lacks 10.88.0.11 kubectl get endpoints kubernetes
+    quietly on cp-1 prismesh enable --apiserver 10.88.0.12:6443
+    has_no_table cp-1
+    start_apiserver cp-1
+
+    step "An older kubespray names localhost, which has two addresses, and its proxy listens at one"
+    clean_up
+    each "$nodes" on 'cp /etc/hosts /run/hosts; echo ::1 localhost >>/etc/hosts'
+    kubespray_layout localhost:6443
+    enable_nodes_with
+    becomes worker-1 protected '\[\]'
+    prints '^ok' finding worker-1 certificates
+    outlasts_local_proxy {localhost,127.0.0.1,'[::1]'}:6443
+    each "$nodes" on cp /run/hosts /etc/hosts
 }
 
-# rancher NAME PORT_OF_THE_PROXY
-rancher() {
-    step "$1: a local proxy, no anonymous requests, and no cluster-info"
+own-proxies() {
+    step "The operator has put a proxy on each node, also beside the apiservers"
+    kubeadm_layout 127.0.0.1:8443
+    for node in $nodes; do start_local_proxy 127.0.0.1:8443 "$node"; done
+    enable_nodes_with
+    on cp-1 systemctl stop part-proxy
+    request cp-1 127.0.0.1:8443
+
+    step "The verdict names kube-proxy if it has another server"
+    for server in 127.0.0.1:9443 10.88.0.10:6443; do
+        quietly kubectl -n kube-system delete configmap kube-proxy
+        publish_for_kube_proxy $server
+        becomes worker-1 degraded "kube-proxy.*$server.*if all nodes have a proxy"
+    done
+    step "It names kubelet if the setting redirects kube-proxy's server instead"
+    echo 'redirect: 10.88.0.10:6443' | put worker-1 /etc/prismesh/config.yaml --mode 644
+    becomes worker-1 protected 'kubelet uses the local proxy 127.0.0.1:8443'
+}
+
+# As the enrolment of 0.1.0-rc.2 is.
+forget_loopback() {
+    on "$1" "systemctl stop prismesh-root; jq 'del(.\"redirects-loopback\")' $state/enrolment.json >/run/old
+        jq '.choices.\"no-redirect\" = false' /run/old >$state/enrolment.json; systemctl start prismesh-root"
+}
+
+enabled-before() {
+    step "A node that an older release has enabled gets a note, and is redirected at its next enable"
+    kubespray_layout 127.0.0.1:6443
+    enable_nodes_with --pods --no-redirect
+    has_no_table worker-1
+    forget_loopback worker-1
+    becomes worker-1 protected 'local proxy 127.0.0.1:6443 is not redirected yet'
+    has_no_table worker-1
+    enables worker-1 protected
+    outlasts_local_proxy 127.0.0.1:6443
+}
+
+k0s-node-local() {
+    step "k0s with node-local balancing: kubelet names an address of localhost, and kube-proxy that name"
+    apiservers 6443 --anonymous-auth=false
+    endpoint=localhost:7443 k0s_layout
+    kubeconfig worker-1 127.0.0.1:7443 | put worker-1 /var/lib/k0s/kubelet.conf
+    start_local_proxy 127.0.0.1:7443
+    follow cp-1 installers#k0s
+    enables worker-1 protected
+    outlasts_local_proxy {localhost,127.0.0.1}:7443
+}
+
+# rancher_layout NAME PORT_OF_THE_PROXY
+rancher_layout() {
     local agent=/var/lib/rancher/$1/agent server
     apiservers 6443 --anonymous-auth=false
     for node in $nodes; do
@@ -176,15 +254,41 @@ rancher() {
             credentials="client-certificate: $agent/client-kubelet.crt, client-key: $agent/client-kubelet.key" \
             kubeconfig "$node" "$server" | put "$node" "$agent/kubelet.kubeconfig"
     done
-    start_local_proxy "$2"
-    only_pods_gain
+    start_local_proxy "127.0.0.1:$2"
 }
 
-k3s() { rancher k3s 6444; }
+k3s() {
+    step "k3s: a local proxy, no anonymous requests, and no cluster-info"
+    rancher_layout k3s 6444
+    only_workers_are_redirected 127.0.0.1:6444
+    step "On a server, that port is the apiserver behind the supervisor, so a setting for all nodes leaves it alone"
+    echo 'redirect: 127.0.0.1:6444' | put cp-1 /etc/prismesh/config.yaml --mode 644
+    enables cp-1 protected
+    has_no_table cp-1
+}
+
+k3s-behind-nat() {
+    local node rule="OUTPUT -t nat -d 10.88.0.13 -j DNAT --to 10.88.0.11"
+    step "A server of k3s advertises an external address"
+    rancher_layout k3s 6444
+    running=''
+    each "$nodes" on iptables -A "$rule"
+    start_apiserver cp-1 --anonymous-auth=false --advertise-address 10.88.0.13
+    within 60 prints ' 10.88.0.12:6443,10.88.0.13:6443 ' kubectl get endpoints kubernetes
+    issue kubelet /CN=cp-1 -addext subjectAltName=IP:127.0.0.1,IP:10.88.0.11,IP:10.88.0.13
+    put cp-1 /var/lib/rancher/k3s/agent/serving-kubelet.crt <kubelet.crt
+    enable_nodes_with
+    prints '^apiservers: \["10.88.0.13:6443"]' on cp-1 cat $state/agent.yaml
+    has_no_table cp-1
+    within 90 on worker-1 "prismesh status --json | jq -e '.upstreams[] | select(.endpoint == \"10.88.0.13:6443\").cpu'"
+    each "$nodes" on iptables -D "$rule"
+}
 
 rke2() {
+    step "RKE2: the same as k3s, but the proxy has the apiservers' port"
     each "$nodes" start_kubelet --kubeconfig=/var/lib/rancher/rke2/agent/kubelet.kubeconfig
-    rancher rke2 6443
+    rancher_layout rke2 6443
+    only_workers_are_redirected 127.0.0.1:6443
 }
 
 # A worker keeps the key that its installation has made.
@@ -202,13 +306,14 @@ microk8s_layout() {
         fi
         on "$node" "ln -s 1 /var/snap/microk8s/current; chgrp -R daemon $data/*; chmod -R ug+rwX,o-rwX $data/*"
     done
-    start_local_proxy 16443
+    start_local_proxy :16443
 }
 
 microk8s() {
     step "MicroK8s with RBAC: a local proxy, and files that a group can write"
     microk8s_layout
-    only_pods_gain
+    only_workers_are_redirected 127.0.0.1:16443
+    start_local_proxy :16443
 
     step "A refresh of the snap removes the link 'current', and the node loses nothing"
     local before
