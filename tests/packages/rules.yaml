@@ -62,6 +62,19 @@ tests:
         exp_samples:
           - {labels: '{cluster="small"}', value: 2}
 
+  - name: a local proxy counts on each node, with any of its addresses
+    interval: 1m
+    input_series:
+      - {series: 'prismesh_upstream_state{state="ready",source="load_balancer",instance="a",endpoint="127.0.0.1:6443"}', values: 0+0x30}
+      - {series: 'prismesh_upstream_state{state="ready",source="load_balancer",instance="b",endpoint="127.0.0.1:6443"}', values: 1+0x30}
+      - {series: 'prismesh_upstream_state{state="ready",source="load_balancer",instance="b",endpoint="[::1]:6443"}', values: 0+0x30}
+      - {series: 'prismesh_upstream_state{state="ready",source="load_balancer",instance="c",endpoint="127.0.0.1:6443"}', values: 1+0x30}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="PrismeshLocalProxyDown",instance="a"}', value: 1}
+
   - name: without the label cluster, load balancers are told apart by their addresses
     interval: 1m
     input_series:

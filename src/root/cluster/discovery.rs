@@ -136,11 +136,10 @@ impl Cluster {
                 return Ok(Some(kube_proxy));
             }
         }
-        let Some(server) = inputs
-            .objects
-            .cluster_info_server()
-            .or(self.endpoint.server())
-        else {
+        // An apiserver can take the port of the proxy that kubelet has used until then.
+        let last =
+            (self.endpoint.server()).filter(|last| kubelet.is_none() || !last.is_localhost());
+        let Some(server) = inputs.objects.cluster_info_server().or(last) else {
             return Ok(last_resort);
         };
         // If kubelet's server is on loopback and `server` is an apiserver's own address, ignore
@@ -349,10 +348,13 @@ impl Cluster {
             if relies_on_list {
                 certificates =
                     checks::apiservers(ca, server, &server.host.to_string(), &apiservers).await?;
-                if let Some(name) = &tls_server_name
-                    && inputs.kubeconfig.server == *server
-                {
-                    checks::apiservers(ca, server, name, &apiservers).await?;
+                // kubelet may name an address of `localhost`.
+                let used = &inputs.kubeconfig.server;
+                let is_same_proxy =
+                    used.is_localhost() && server.is_localhost() && used.port == server.port;
+                let name = tls_server_name.unwrap_or(used.host.to_string());
+                if (used == server || is_same_proxy) && name != server.host.to_string() {
+                    checks::apiservers(ca, server, &name, &apiservers).await?;
                 }
             }
             if server.port == 443 && !inputs.enrolment.choices.dedicated_port {

@@ -106,7 +106,7 @@ impl ClusterEndpoint {
             Redirected(_) | Listener => return None,
             OwnApiserver | Declined if has_pods => return None,
             OwnApiserver => Finding::warning(
-                "this node's clients use its own apiserver, so nothing is redirected here, and only pods benefit",
+                "this node's clients use its own apiserver, or that port on loopback, so nothing is redirected here, and only pods benefit",
                 PODS,
             ),
             Postponed(server) => Finding::new(

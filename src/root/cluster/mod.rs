@@ -265,6 +265,15 @@ impl Cluster {
         let Some(server) = &self.stray_kube_proxy else {
             return Ok(());
         };
+        if server
+            .parse()
+            .is_ok_and(|server: HostPort| server.is_localhost())
+        {
+            return Err(Finding::warning(
+                format!("kube-proxy uses the local proxy {server}, which is not redirected"),
+                "give kubelet and kube-proxy the same server",
+            ));
+        }
         let is_apiserver = |server: &str| {
             self.apiservers()
                 .iter()

@@ -20,7 +20,7 @@ pub(crate) struct Choices {
     /// reboot can make all nodes NotReady
     #[arg(long, overrides_with = "no_control_plane", help_heading = KEPT)]
     pub(crate) control_plane: bool,
-    /// Do not redirect the load balancer's address
+    /// Do not redirect the address of the load balancer, or of kubelet's local proxy
     #[arg(long, overrides_with = "redirect", help_heading = KEPT)]
     pub(crate) no_redirect: bool,
     /// Confirm that the load balancer's port 443 serves no other site, except by TLS name

@@ -67,10 +67,13 @@ impl Planner {
         plan.dropped
             .retain(|address| !plan.listed.contains(address));
         // Where the CNI translates at `connect()`, a client of the ClusterIP seems to have dialled an
-        // apiserver's address.
+        // apiserver's address. A pod's `localhost` is not the node's.
         plan.load_balancer = redirected.to_vec();
-        plan.load_balancer
-            .retain(|address| *address != plan.cluster_ip && !plan.apiservers.contains(address));
+        plan.load_balancer.retain(|address| {
+            *address != plan.cluster_ip
+                && !plan.apiservers.contains(address)
+                && !address.ip().is_loopback()
+        });
         self.publish(self.confirm(plan));
     }
 

@@ -132,13 +132,13 @@ pub(crate) fn agent_settings(mut settings: Settings, node: &Node) -> Result<Sett
                 let problem = format!("the Secret names the cluster {}", secret.cluster);
                 bail!(settings.error("cluster", problem, "remove this setting"));
             }
-            if member.cluster.endpoint == ClusterEndpoint::OwnApiserver {
-                settings.redirect.take_if(|server| {
-                    server
-                        .parse()
-                        .is_ok_and(|server: HostPort| server.is_localhost())
-                });
-            }
+            // On loopback, the setting may name this node's own apiserver, so it needs a check first.
+            settings.redirect.take_if(|server| {
+                server
+                    .parse()
+                    .is_ok_and(|server: HostPort| server.is_localhost())
+                    && member.cluster.endpoint.redirect() != Some(server)
+            });
             settings = found_settings(member, &settings)?.overlay(&settings);
             let keyring = match (settings.apiservers.as_deref(), &member.secret) {
                 (Some([_, ..]), _) => member.control_plane_keyring(),
@@ -388,8 +388,17 @@ mod tests {
 
     #[test]
     fn the_agent_gets_the_operators_settings_on_top_of_the_found_ones() {
+        let with_endpoint = |endpoint| {
+            let mut node = worker();
+            node.cluster.endpoint = endpoint;
+            Some(node)
+        };
         #[rustfmt::skip]
         let table = [
+            (with_endpoint(ClusterEndpoint::Unknown), "redirect: lb:443", "redirect", "lb:443"),
+            (with_endpoint(ClusterEndpoint::Unknown), "redirect: 127.0.0.1:6444", "redirect", ""),
+            (with_endpoint(ClusterEndpoint::OwnApiserver), "redirect: localhost:6443", "redirect", ""),
+            (with_endpoint(ClusterEndpoint::Redirected("[::1]:6444".into())), "redirect: '[::1]:6444'", "redirect", "[::1]:6444"),
             (None, BY_HAND, "redirect", "lb:6443"),
             (Some(worker()), "", "cluster", "prod"),
             (Some(worker()), "{}", "redirect", "lb:6443"),

@@ -57,6 +57,17 @@ groups:
         annotations:
           summary: At least half of the nodes get no ready answer through the load balancer or their local proxy
           description: "Clients without prismesh depend on it, and so does a node whose agent fails. `prismesh status` shows how it fails."
+      # A local proxy fails on one node at a time.
+      - alert: PrismeshLocalProxyDown
+        expr: >-
+          max by (cluster, job, instance) (
+            prismesh_upstream_state{source="load_balancer",endpoint=~`(127\.0\.0\.1|\[::1\]):.*`,state=~"ready|unverified"}
+          ) == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The node gets no ready answer through its local proxy
+          description: "The node loses the API if its agent stops. `prismesh status` there shows how the proxy fails."
       - alert: PrismeshApiserverNotReady
         expr: >-
           min by (cluster, job, endpoint) (

@@ -175,7 +175,7 @@ kubespray() {
     on cp-1 systemctl stop apiserver
     within 60 lacks 10.88.0.11 kubectl get endpoints kubernetes
     quietly on cp-1 prismesh enable --apiserver 10.88.0.12:6443
-    has_no_table cp-1
+    lacks 127.0.0.1 redirect_of cp-1
     start_apiserver cp-1
 
     step "An older kubespray names localhost, which has two addresses, and its proxy listens at one"
@@ -198,11 +198,12 @@ own-proxies() {
     request cp-1 127.0.0.1:8443
 
     step "The verdict names kube-proxy if it has another server"
-    for server in 127.0.0.1:9443 10.88.0.10:6443; do
-        quietly kubectl -n kube-system delete configmap kube-proxy
-        publish_for_kube_proxy $server
-        becomes worker-1 degraded "kube-proxy.*$server.*if all nodes have a proxy"
-    done
+    quietly kubectl -n kube-system delete configmap kube-proxy
+    publish_for_kube_proxy 127.0.0.1:9443
+    becomes worker-1 protected 'kube-proxy uses the local proxy 127.0.0.1:9443'
+    quietly kubectl -n kube-system delete configmap kube-proxy
+    publish_for_kube_proxy 10.88.0.10:6443
+    becomes worker-1 degraded 'kube-proxy.*10.88.0.10:6443.*if all nodes have a proxy'
     step "It names kubelet if the setting redirects kube-proxy's server instead"
     echo 'redirect: 10.88.0.10:6443' | put worker-1 /etc/prismesh/config.yaml --mode 644
     becomes worker-1 protected 'kubelet uses the local proxy 127.0.0.1:8443'
@@ -265,6 +266,10 @@ k3s() {
     echo 'redirect: 127.0.0.1:6444' | put cp-1 /etc/prismesh/config.yaml --mode 644
     enables cp-1 protected
     has_no_table cp-1
+    step "A server that had only etcd, and so a proxy at that port, gains an apiserver"
+    on cp-1 "rm /etc/prismesh/config.yaml; systemctl stop prismesh-root
+        jq '.endpoint = {redirected: \"127.0.0.1:6444\"}' $state/cluster.json >/run/old; cat /run/old >$state/cluster.json; systemctl start prismesh-root"
+    within 60 prints own-apiserver on cp-1 jq .endpoint $state/cluster.json
 }
 
 k3s-behind-nat() {
