@@ -88,7 +88,7 @@ commands() {
     prints 'passed: +without the local proxy' on worker-1 prismesh drill --yes
     for node in $workers; do
         within 60 prints 'Errors: 0. Warnings: 0.' on "$node" prismesh doctor
-        prints "^ok: $proxy, which has a redirect" finding "$node" kubelet
+        prints "^success: $proxy, which has a redirect" finding "$node" kubelet
     done
 }
 

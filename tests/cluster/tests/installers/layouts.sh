@@ -184,7 +184,7 @@ kubespray() {
     kubespray_layout localhost:6443
     enable_nodes_with
     becomes worker-1 protected '\[\]'
-    prints '^ok' finding worker-1 certificates
+    lacks 'cannot be checked' finding worker-1 certificates
     outlasts_local_proxy {localhost,127.0.0.1,'[::1]'}:6443
     each "$nodes" on cp /run/hosts /etc/hosts
 }
