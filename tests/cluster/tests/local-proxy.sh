@@ -30,7 +30,7 @@ haproxy_configuration() {
 # run_proxy NODE [ADDRESS...]: starts or replaces the node's static pod. By default, it has all apiservers.
 run_proxy() {
     local program=nginx flags="-e stderr -g 'daemon off;' -c" file=proxy-$1-$SRANDOM servers=("${@:2}")
-    (($# > 1)) || servers=(10.88.0.{11,12,13})
+    (($# > 1)) || servers=(10.88.0.{12,11,13})
     [[ $1 != worker-2 ]] || program=haproxy flags='-db -f'
     "${program}_configuration" "${servers[@]}" >"$file"
     # The programs need their user's name.
@@ -62,9 +62,11 @@ start_both_kinds_of_leaders() {
 expose_leader() { within 240 gather_leaders "$1"; }
 
 gather_leaders() {
-    local kind status=0
-    for kind in node pod; do
-        if ! tail -qn1 <(grep ' connected ' "leader-$1-$kind-1.log") | grep -q "$victim"; then
+    local kind kinds="node pod" status=0
+    # nginx may never choose the apiserver that has most of its connections.
+    [[ $1 != "$unprotected" ]] || kinds=pod
+    for kind in $kinds; do
+        if [[ $(grep ' connected ' "leader-$1-$kind-1.log" | tail -1) != *"$victim"* ]]; then
             pkill --full --exact "/opt/kubernetes/leader leader-$1-$kind-1"
             status=1
         fi
@@ -138,7 +140,7 @@ time_boot() {
 }
 
 boot-in-hang() {
-    step "worker-1 and $unprotected reboot while an apiserver hangs"
+    step "worker-1 and $unprotected reboot while the first apiserver of their proxy hangs"
     each "worker-1 $unprotected" stop_machine
     on cp-2 pkill -STOP -x kube-apiserver
     each "worker-1 $unprotected" time_boot
@@ -150,7 +152,9 @@ boot-in-hang() {
     recover
 }
 
-reboot() { control_plane_fault "A control-plane node reboots" 'on $victim pkill -x "etcd\|kube-apiserver"; sleep 5; stop_machine $victim' 'start_machine $victim'; }
+begin_reboot() { on "$victim" "systemctl stop kubelet; pkill -x 'etcd|kube-apiserver'"; }
+
+reboot() { control_plane_fault "A control-plane node stops its containers, and reboots" begin_reboot 'reboot_machine $victim'; }
 
 if (($# < 2)); then
     set -- "$installation" hang proxy-fails
