@@ -51,6 +51,8 @@ mount_config_maps() {
 
 kubelet-fails-over() {
     local signal victim others lists reached spared connected='^prismesh_upstream_dials_total.*"connected"'
+    # HAProxy would keep idle watches open after the redirect has reset their connection.
+    within 90 is_redirected worker-1 kubelet
     mount_config_maps
     # After a handshake of a few milliseconds, kubelet's other watches would find a connection, and not dial.
     links worker-1 all delay=20
@@ -65,7 +67,7 @@ kubelet-fails-over() {
         lists=$(($(lists_on $others) - lists)) reached=$(($(of_agent worker-1 "$connected") - reached))
         spared=$(($(of_agent worker-1 ^prismesh_handshakes_spared) - spared))
         echo "        of the node's $((reached + spared)) dials, $reached have reached an apiserver, and kubelet has listed $lists times"
-        ((10 * reached <= reached + spared && lists == 0))
+        ((reached > 0 && 10 * reached <= reached + spared && lists == 0))
         [[ $signal == KILL ]] || on "$victim" pkill -CONT -x kube-apiserver
         recover
     done

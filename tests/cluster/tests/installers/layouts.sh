@@ -1,5 +1,5 @@
 # The parts of installers.sh that rebuild an installer's paths, owners, ports and objects, as its source has them.
-# shellcheck disable=SC2154 # The script that sources this file sets the variables.
+# shellcheck disable=SC2034,SC2154 # The script that sources this file sets and reads the variables.
 
 # enable_nodes_with FLAG...
 enable_nodes_with() {
