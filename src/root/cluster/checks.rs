@@ -7,13 +7,13 @@ use std::sync::Arc;
 
 use futures_util::future::try_join_all;
 
-use super::discovery::overlap;
 use crate::config::HostPort;
 use crate::names::LookupError;
 use crate::probe::{Inspection, Trust};
 use crate::protection::verdict::EXCLUSION;
 use crate::root::kubernetes::APISERVER_NAME;
 use crate::root::node::installers::HOSTED_DOMAINS;
+use crate::root::node::resolve::overlap;
 use crate::support::text::{list, printable};
 use crate::world::real::{RealNet, SystemClock};
 use crate::world::shortage::is_caused_by_shortage;

@@ -10,7 +10,7 @@ use super::endpoint::{self, LocatedServer, Location};
 use super::{Cluster, ClusterEndpoint, ClusterInputs};
 use crate::config::{HostPort, Settings};
 use crate::root::keys::secret::Shared;
-use crate::root::node::resolve::resolve;
+use crate::root::node::resolve::{overlap, resolve};
 use crate::root::node::state::Enrolment;
 use crate::world::address::covers;
 use crate::world::real::is_own_address;
@@ -389,11 +389,4 @@ impl Cluster {
 async fn is_on_loopback(server: &HostPort) -> Result<bool> {
     let addresses = resolve(server).await?;
     Ok(addresses.iter().any(|address| address.ip().is_loopback()))
-}
-
-/// Whether two servers have an address in common; [`None`] while a name does not resolve.
-pub(super) async fn overlap(one: &HostPort, other: &HostPort) -> Result<Option<bool>> {
-    let (one, other) = (resolve(one).await?, resolve(other).await?);
-    let is_known = !one.is_empty() && !other.is_empty();
-    Ok(is_known.then(|| one.iter().any(|address| other.contains(address))))
 }

@@ -21,3 +21,10 @@ pub(crate) async fn resolve(
     };
     Ok(ips.into_iter().map(|ip| (ip, *port).into()).collect())
 }
+
+/// Whether two servers have an address in common; [`None`] while a name does not resolve.
+pub(crate) async fn overlap(one: &HostPort, other: &HostPort) -> Result<Option<bool>, LookupError> {
+    let (one, other) = (resolve(one).await?, resolve(other).await?);
+    let is_known = !one.is_empty() && !other.is_empty();
+    Ok(is_known.then(|| one.iter().any(|address| other.contains(address))))
+}
