@@ -135,18 +135,15 @@ no-endpoint() {
 }
 
 local-proxy() {
-    step "A proxy on each node is refused, because kubeadm's certificates lack its address"
+    step "A proxy on each node is redirected, also beside the apiserver"
     each "$nodes" start_haproxy 6444
     publish_server 127.0.0.1:6444
     apply_chart
-    worker_is_refused 'clients of 127.0.0.1:6444 would reject'
-    apply_chart pods=true,redirect=false
-    rolls_out
-    # This cluster has one apiserver.
-    each "$nodes" gets_verdict degraded 'pods have nowhere else to go'
+    all_are_protected
+    each "$nodes" on systemctl stop haproxy
+    each "$nodes" on curl --silent --show-error --fail --max-time 10 --output /dev/null --cacert /shared/ca.crt https://127.0.0.1:6444/version
     publish_server 10.88.0.10:6443
     quietly kubectl -n kube-system delete pods --selector k8s-app=kube-proxy
-    each "$nodes" on systemctl stop haproxy
 }
 
 hosted() {
