@@ -16,9 +16,11 @@ use crate::world::address::covers;
 use crate::world::real::is_own_address;
 
 impl Cluster {
+    /// `kubelet` is kubelet's server, which a pod cannot see.
     pub(super) async fn find_endpoint(
         &self,
         inputs: &ClusterInputs<'_>,
+        kubelet: Option<LocatedServer>,
     ) -> Result<ClusterEndpoint, NoEndpoint> {
         let ClusterInputs {
             enrolment,
@@ -49,13 +51,6 @@ impl Cluster {
             )));
         }
 
-        let mut kubelet = None;
-        if !enrolment.is_pod() {
-            kubelet = Some(
-                self.locate(kubeconfig.server.clone(), enrolment, operator)
-                    .await?,
-            );
-        }
         if let Some(setting) = &operator.redirect {
             if let Some((server, Location::Remote)) = &kubelet {
                 checks::setting_covers_kubelet(setting, server).await?;
@@ -74,9 +69,7 @@ impl Cluster {
                 Ok(ClusterEndpoint::Declined)
             }
             Ok((server, Location::Loopback)) if !enrolment.redirects_loopback => {
-                let has_redirect = self.endpoint.redirect().is_some();
-                let kept = has_redirect.then(|| self.endpoint.clone());
-                Ok(kept.unwrap_or(ClusterEndpoint::Postponed(server.to_string())))
+                Ok(self.endpoint.until_next_enable(&server))
             }
             Ok((server, _)) => self.approve(&server, inputs).await,
             Err(other) => Ok(other),
@@ -200,24 +193,18 @@ impl Cluster {
             .any(|certificate| certificate.rejection.is_some()))
     }
 
-    /// kubelet's server, if that is a local proxy, and another address is redirected.
+    /// kubelet's server, if that is a local proxy, and only other clients reach the agent.
     pub(super) async fn find_stray_kubelet(
         &self,
-        inputs: &ClusterInputs<'_>,
+        kubelet: Option<LocatedServer>,
     ) -> Result<Option<String>> {
-        let Some(redirected) = self
-            .endpoint
-            .server()
-            .filter(|_| !inputs.enrolment.is_pod())
-        else {
+        let Some((server, Location::Loopback)) = kubelet else {
             return Ok(None);
         };
-        let server = inputs.kubeconfig.server.clone();
-        let (server, location) = self
-            .locate(server, inputs.enrolment, inputs.operator)
-            .await?;
-        let is_stray =
-            location == Location::Loopback && overlap(&server, &redirected).await? == Some(false);
+        let is_stray = match self.endpoint.server() {
+            Some(redirected) => overlap(&server, &redirected).await? == Some(false),
+            None => self.endpoint == ClusterEndpoint::Listener,
+        };
         Ok(is_stray.then(|| server.to_string()))
     }
 

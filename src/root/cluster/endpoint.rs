@@ -93,6 +93,14 @@ impl ClusterEndpoint {
         self.redirect()?.parse().ok()
     }
 
+    /// What a node has while `proxy` waits for the next `enable`. It keeps any protection that it has.
+    pub(super) fn until_next_enable(&self, proxy: &HostPort) -> ClusterEndpoint {
+        if self.redirect().is_some() || *self == ClusterEndpoint::Listener {
+            return self.clone();
+        }
+        ClusterEndpoint::Postponed(proxy.to_string())
+    }
+
     /// The problem to report in the node's verdict for this kind of endpoint, if any. `has_pods`
     /// says whether `--pods` is on.
     pub(crate) fn finding(&self, has_pods: bool) -> Option<Finding> {
@@ -190,6 +198,19 @@ mod tests {
             let local = |server: &str| Some((server.parse().unwrap(), Loopback));
             let (chosen, _) = choose(local(kubelet), local(published)).unwrap();
             assert_eq!(chosen.to_string(), expected);
+        }
+    }
+
+    #[test]
+    fn an_upgrade_lowers_no_verdict_of_a_node_with_a_local_proxy() {
+        let proxy = "127.0.0.1:6443".parse().unwrap();
+        for before in [
+            ClusterEndpoint::Listener,
+            ClusterEndpoint::Redirected("lb:6443".into()),
+            ClusterEndpoint::Postponed("127.0.0.1:6443".into()),
+        ] {
+            let after = before.until_next_enable(&proxy);
+            assert_eq!(after.finding(false), before.finding(false), "{before:?}");
         }
     }
 }

@@ -69,7 +69,7 @@ pub(crate) struct Cluster {
     /// The server in kube-proxy's ConfigMap, if its connections to that server bypass the agent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) stray_kube_proxy: Option<String>,
-    /// kubelet's local proxy, if another address is redirected instead.
+    /// kubelet's local proxy, if only other clients reach the agent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) stray_kubelet: Option<String>,
     /// While nothing is redirected, a name that all apiservers' certificates cover.
@@ -207,7 +207,15 @@ impl Cluster {
             Some(*address) != self.own_apiserver && !announced.contains(&address.to_string())
         });
         self.cluster_ip = inputs.objects.cluster_ip.or(self.cluster_ip);
-        self.endpoint = match self.find_endpoint(inputs).await {
+        let mut kubelet = None;
+        if !inputs.enrolment.is_pod() {
+            let server = inputs.kubeconfig.server.clone();
+            kubelet = Some(
+                self.locate(server, inputs.enrolment, inputs.operator)
+                    .await?,
+            );
+        }
+        self.endpoint = match self.find_endpoint(inputs, kubelet.clone()).await {
             Ok(endpoint) => endpoint,
             Err(NoEndpoint::Unchecked(error)) => return Err(error),
             Err(NoEndpoint::Refused((reason, remedy))) => ClusterEndpoint::Refused {
@@ -217,7 +225,7 @@ impl Cluster {
         };
         self.tls_server_name = inputs.kubeconfig.tls_server_name();
         self.stray_kube_proxy = self.find_stray_kube_proxy(inputs).await?;
-        self.stray_kubelet = self.find_stray_kubelet(inputs).await?;
+        self.stray_kubelet = self.find_stray_kubelet(kubelet).await?;
         if self.endpoint.redirect().is_some()
             || matches!(self.endpoint, ClusterEndpoint::Refused { .. })
         {
@@ -256,7 +264,7 @@ impl Cluster {
         };
         Err(Finding::warning(
             format!("kubelet uses the local proxy {server}, which is not redirected"),
-            "to redirect that instead, remove any setting `redirect`, and run `prismesh enable`",
+            "to redirect it, remove any setting `redirect`, and run `prismesh enable`",
         ))
     }
 

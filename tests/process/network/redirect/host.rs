@@ -11,10 +11,7 @@ use crate::support::*;
 /// again. Each of `ways` has the arguments of an `ip ... add` command that assigns the address.
 async fn check_vip(address: &str, ways: &[&str]) -> Result<()> {
     let mut node = Node::new(address).await?;
-    node.agent = node
-        .agent
-        .flag("--listen", "127.0.0.1:7445")
-        .flag("--listen", "[::1]:7445");
+    node.listen_in_both_families();
     shell("echo 1 | tee /proc/sys/net/ipv[46]/ip_nonlocal_bind")?;
     let _service = node.load().await?;
     let agent = node.agent.start_ready(&[11]).await?;

@@ -5,10 +5,7 @@ use crate::support::*;
 
 async fn check_local_proxy(proxy: &str) -> Result<()> {
     let mut node = Node::new(proxy).await?;
-    node.agent = node
-        .agent
-        .flag("--listen", "127.0.0.1:7445")
-        .flag("--listen", "[::1]:7445");
+    node.listen_in_both_families();
     let _service = node.load().await?;
     let (path, older) = connect(proxy).await?;
     ensure!(path == Path::Direct);

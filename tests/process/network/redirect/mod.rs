@@ -223,10 +223,7 @@ fn an_address_of_a_name_is_redirected_only_once_it_has_a_route() -> Result<()> {
         let [ipv4, ipv6]: [SocketAddr; 2] = [LOAD_BALANCER.parse()?, "[fd00:96::1]:6443".parse()?];
         let answer = move |_: &Question| Reply::Addresses(vec![ipv4.ip(), ipv6.ip()], 60);
         let _dns = node.redirect_name(answer).await?;
-        node.agent = node
-            .agent
-            .flag("--listen", "127.0.0.1:7445")
-            .flag("--listen", "[::1]:7445");
+        node.listen_in_both_families();
         let agent = node.agent.start_ready(&[11]).await?;
         agent.wait_for_endpoint(ipv6, TIMEOUT).await?;
         let _service = node.load().await?;
@@ -371,10 +368,7 @@ fn a_reload_can_turn_the_redirect_on() -> Result<()> {
 
 async fn check_saved_ruleset(load_balancer: &str) -> Result<()> {
     let mut node = Node::new(load_balancer).await?;
-    node.agent = node
-        .agent
-        .flag("--listen", "127.0.0.1:7445")
-        .flag("--listen", "[::1]:7445");
+    node.listen_in_both_families();
     node.load().await?.kill();
     let mut agent = node.agent.start_ready(&[11]).await?;
     wait_for_path(load_balancer, Path::Agent).await?;

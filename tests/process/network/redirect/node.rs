@@ -185,6 +185,11 @@ impl Node {
         })
     }
 
+    pub(super) fn listen_in_both_families(&mut self) {
+        let agent = self.agent.clone().set_flag("--listen", "127.0.0.1:7445");
+        self.agent = agent.flag("--listen", "[::1]:7445");
+    }
+
     /// Redirects [`NAME`], for which a name server gives these answers.
     pub(super) async fn redirect_name(
         &mut self,

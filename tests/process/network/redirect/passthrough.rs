@@ -138,10 +138,7 @@ async fn node() -> Result<(Node, NameServer)> {
     let hosts = ["192.0.2.20", "192.0.2.21", "fd00:96::1"]
         .map(|ip| format!("{ip} kubernetes.default.svc\n"));
     node.etc.write("hosts", hosts.concat())?;
-    node.agent = node
-        .agent
-        .set_flag("--listen", "127.0.0.1:7445")
-        .flag("--listen", "[::1]:7445");
+    node.listen_in_both_families();
     for address in [ECHO_V4, ECHO_V6] {
         let listener = inside("servers", || TcpListener::bind(address))?;
         thread::spawn(move || {

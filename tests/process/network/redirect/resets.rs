@@ -28,10 +28,7 @@ struct Protected {
 impl Protected {
     async fn start(address: &'static str) -> Result<Protected> {
         let mut node = Node::new(address).await?;
-        node.agent = node
-            .agent
-            .flag("--listen", "127.0.0.1:7445")
-            .flag("--listen", "[::1]:7445");
+        node.listen_in_both_families();
         let service = node.load().await?;
         let agent = node.agent.start_ready(&[11]).await?;
         Ok(Protected {
@@ -343,6 +340,32 @@ fn connections_survive_a_restart_with_another_listener() -> Result<()> {
         wait_for_path(LOAD_BALANCER, Path::Direct).await?;
         let (_, direct) = connect(LOAD_BALANCER).await?;
         node.write_config()?;
+        // This reset shows that the service has scanned the sockets with the new rules.
+        check_is_reset(direct).await?;
+        ask(&mut connection).await.with_context(|| service.output())
+    })
+}
+
+#[test]
+fn connections_survive_a_move_of_the_redirect_to_a_local_proxy() -> Result<()> {
+    const PROXY: &str = "127.0.0.1:6443";
+    in_namespace_as_root(async {
+        let mut node = Node::new(LOAD_BALANCER).await?;
+        let service = node.load().await?;
+        let manager = ServiceManager::new(node.agent.clone())?;
+        let agent = manager.agent.start_ready(&[11]).await?;
+        let mut connection = connect_through_agent(&node, LOAD_BALANCER).await?;
+        let mut process = agent.process;
+        let _proxy = std::net::TcpListener::bind(PROXY)?;
+        let direct = tokio::net::TcpStream::connect(PROXY).await?;
+
+        node.agent = node.agent.set_flag("--redirect", PROXY);
+        node.write_config()?;
+        let stored = manager.end(&mut process).await?;
+        let stored = stored.context("nothing is stored")?;
+        let next = manager.agent.clone().set_flag("--redirect", PROXY);
+        let _agent = next.spawn_with_sockets(&[("handover", &stored)])?;
+        manager.wait_until_taken_over().await?;
         // This reset shows that the service has scanned the sockets with the new rules.
         check_is_reset(direct).await?;
         ask(&mut connection).await.with_context(|| service.output())
