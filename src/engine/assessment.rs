@@ -1,7 +1,7 @@
 //! One assessment of each endpoint, which is all that ranking, eviction, pods and rebalancing read.
 //!
 //! A [`Monitor`](super::monitor::Monitor) makes it from its private records of pings, dials,
-//! readiness and strain. A new fact about endpoints belongs here.
+//! readiness and strain. It does not change during a pass. A new fact about endpoints belongs here.
 //!
 //! Each reader asks whether an endpoint is a good place for clients. All start from the health state,
 //! and differ on purpose:
@@ -21,7 +21,6 @@ use std::time::Duration;
 use super::endpoint::{Endpoint, HealthState};
 use super::endpoint_set::Entry;
 use super::event::ApiserverState;
-use super::eviction::Eviction;
 use super::history::DialCounts;
 use super::ping_history::{FAULT_INTERVALS, PingHistory};
 use super::score::{Distance, Locality, Score, UpstreamPath};
@@ -76,11 +75,8 @@ pub(super) struct Assessment {
 
     pub(super) strain: Strain,
 
-    // The engine's latest decisions about the endpoint.
-    pub(super) standing: Standing,
-    /// Its rank; [`None`] if it is not eligible for new connections.
+    /// Its rank in the last pass; [`None`] if it was not eligible for new connections.
     pub(super) score: Option<Score>,
-    pub(super) eviction: Option<Eviction>,
     /// It has just been evicted for lost etcd, so that clients had better wait for another apiserver.
     pub(super) is_withheld: bool,
 }
@@ -119,14 +115,14 @@ impl Assessment {
     }
 
     /// Whether the endpoint has failed for certain, so that a last resort may replace it.
-    pub(super) fn has_failed(&self) -> bool {
-        let state = self.ranked_state();
+    pub(super) fn has_failed(&self, standing: Standing) -> bool {
+        let state = self.ranked_state(standing);
         matches!(state, HealthState::NotReady | HealthState::Down)
     }
 
     /// The state that counts for new connections.
-    pub(super) fn ranked_state(&self) -> HealthState {
-        match self.standing {
+    pub(super) fn ranked_state(&self, standing: Standing) -> HealthState {
+        match standing {
             Standing::KeepsClients if self.has_only_symptoms() => HealthState::Ready,
             Standing::KeepsClients => self.state_while_answering,
             Standing::Usual | Standing::Avoided => self.state,
@@ -141,12 +137,12 @@ impl Assessment {
             && self.pings.has_backlog()
     }
 
-    fn ranks_as_recovering(&self) -> bool {
-        self.is_recovering && self.standing != Standing::KeepsClients
+    fn ranks_as_recovering(&self, standing: Standing) -> bool {
+        self.is_recovering && standing != Standing::KeepsClients
     }
 
-    fn ranks_as_slow(&self) -> bool {
-        match self.standing {
+    fn ranks_as_slow(&self, standing: Standing) -> bool {
+        match standing {
             Standing::Usual => self.pings.is_slow(),
             Standing::KeepsClients => false,
             Standing::Avoided => true,
@@ -169,27 +165,27 @@ impl Assessment {
     }
 
     /// The endpoint's score, apart from its distance.
-    pub(super) fn class(&self) -> Score {
+    pub(super) fn class(&self, standing: Standing) -> Score {
         Score {
-            is_silent: self.is_silent() && self.standing != Standing::KeepsClients,
-            ..self.class_in(self.ranked_state())
+            is_silent: self.is_silent() && standing != Standing::KeepsClients,
+            ..self.class_in(self.ranked_state(standing), standing)
         }
     }
 
     /// The endpoint's class at a moment when it has answered; [`None`] if it gets no new connections.
-    pub(super) fn class_while_answering(&self) -> Option<Score> {
+    pub(super) fn class_while_answering(&self, standing: Standing) -> Option<Score> {
         self.score
-            .map(|_| self.class_in(self.state_while_answering))
+            .map(|_| self.class_in(self.state_while_answering, standing))
     }
 
-    fn class_in(&self, state: HealthState) -> Score {
+    fn class_in(&self, state: HealthState, standing: Standing) -> Score {
         Score {
             state,
             is_readiness_unknown: state == HealthState::Ready && self.is_readiness_unknown(),
             is_silent: false,
             path: UpstreamPath::of(&self.entry.sources),
-            is_slow: self.ranks_as_slow(),
-            is_recovering: self.ranks_as_recovering(),
+            is_slow: self.ranks_as_slow(standing),
+            is_recovering: self.ranks_as_recovering(standing),
             locality: if self.entry.is_local() {
                 Locality::Local
             } else {
@@ -200,12 +196,12 @@ impl Assessment {
     }
 
     /// What speaks against the apiserver as a target for pods. The lowest value is the best.
-    pub(super) fn doubts(&self) -> impl Ord + Copy + use<> {
+    pub(super) fn doubts(&self, standing: Standing) -> impl Ord + Copy + use<> {
         (
-            self.ranked_state(),
+            self.ranked_state(standing),
             self.is_readiness_unknown(),
-            self.ranks_as_slow(),
-            self.ranks_as_recovering(),
+            self.ranks_as_slow(standing),
+            self.ranks_as_recovering(standing),
         )
     }
 
@@ -221,6 +217,19 @@ impl Assessment {
             && !self.has_failed_connection
             && !self.is_load_balancer()
             && !is_unproven
+    }
+
+    /// Whether this is another apiserver than `failed` that is a reference, and has been on time for so many
+    /// intervals.
+    pub(super) fn is_reference_for(
+        &self,
+        failed: &Assessment,
+        has_loss: bool,
+        intervals: u32,
+    ) -> bool {
+        self.endpoint != failed.endpoint
+            && self.is_reference(has_loss)
+            && self.pings.is_good_for(intervals)
     }
 
     /// Whether this is a load balancer that may get new connections, and leads to a ready apiserver.

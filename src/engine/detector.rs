@@ -55,17 +55,12 @@
 use std::time::Duration;
 
 use super::assessment::Assessment;
-use super::endpoint::Endpoint;
-use super::event::{ApiserverState, StayReason};
+use super::event::ApiserverState;
 use super::eviction::{Eviction, ResetReason};
-use super::overload::{self, Pace};
-use super::ping_history::FAULT_INTERVALS;
+use super::overload::{Excuse, Judgement};
+use super::ping_history::{FAULT_INTERVALS, FAULTLESS_INTERVALS};
 use super::policy::PING_INTERVAL;
-use super::strain::Fall;
 
-/// With packet loss, a reference must have been almost faultless for this many seconds. On a lossy link
-/// of this node, some apiserver is on time for a few seconds by chance.
-const FAULTLESS_INTERVALS: u32 = 30;
 /// Connections are reset once their endpoint has been unreachable for this many seconds, even if no
 /// other apiserver works. By then, TCP retransmits so rarely that a leader would lose its lease
 /// even if the network recovered, whereas a new connection would work at once.
@@ -84,105 +79,35 @@ const QUIET_TIME: Duration = Duration::from_millis(4_500);
 /// waits this long, so that it does not mistake the delay for a fault.
 pub(super) const ETCD_SKEW: Duration = Duration::from_millis(2_500);
 
-/// What the detector has found about one endpoint.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Decision {
-    pub(super) eviction: Option<Eviction>,
-    /// The figures show that the apiserver is starved.
-    pub(super) is_starved: bool,
-    /// The share of the nodes whose turn comes in this interval.
-    pub(super) turns: Option<f64>,
-    /// The cause of the eviction is a lack of CPU, and so may follow the clients.
-    pub(super) leaves_as_slow: bool,
-    pub(super) fall: Option<Fall>,
-    /// The apiservers that must not get the evicted clients.
-    pub(super) avoided: Vec<Endpoint>,
-    /// Why the clients of a slow apiserver are not evicted.
-    pub(super) stay: Option<StayReason>,
-}
-
-/// Decides whether to reset the connections to `endpoint`, by comparing it with the others in `all`.
+/// Decides for each endpoint whether to reset its connections. `loads` is in the order of `all`.
 /// `has_loss` means that a ping to any endpoint was retransmitted recently.
-pub(super) fn decide(endpoint: &Assessment, all: &[Assessment], has_loss: bool) -> Decision {
-    let (pings, strain) = (&endpoint.pings, &endpoint.strain);
-    let is_overloaded = overload::explains_symptoms(endpoint);
-    let has_symptom = is_overloaded
-        && (endpoint.without_etcd.is_some()
-            || endpoint.readiness == Some(ApiserverState::NoAnswer));
-    if endpoint.is_load_balancer() || !pings.is_late_now() && !has_symptom {
-        return Decision {
-            eviction: eviction(endpoint, all, has_loss, false),
-            ..Decision::default()
-        };
-    }
-
-    let intervals = match has_loss {
-        true => FAULTLESS_INTERVALS,
-        false => FAULT_INTERVALS,
-    };
-    let references = Vec::from_iter(references(endpoint, all, has_loss, intervals));
-    let fall = overload::fall(endpoint, &references);
-    let exit = overload::find_exit(endpoint, fall, &references, all);
-    let pace = exit.as_ref().ok().map(|exit| exit.pace);
-    let has_room = pace.is_some_and(|pace| pace == Pace::Together || strain.is_turn);
-    let eviction = eviction(endpoint, all, has_loss, has_room);
-
-    let lacks_cpu = has_symptom || pings.is_slow() && (!strain.has_loss || is_overloaded);
-    let reason = eviction.map(|eviction| eviction.reason);
-    let is_for_cpu = match reason {
-        Some(ResetReason::Degraded | ResetReason::WithoutEtcd) => true,
-        Some(ResetReason::Dead) => overload::explains_silence(endpoint),
-        _ => false,
-    };
-    let leaves_as_slow = lacks_cpu && has_room && is_for_cpu;
-    let still_answers = pings.unanswered() < FAULT_INTERVALS;
-    let stays = lacks_cpu && still_answers && reason.is_none();
-    Decision {
-        eviction,
-        is_starved: pace == Some(Pace::Together) && overload::is_verdict_due(endpoint),
-        turns: match pace {
-            Some(Pace::InTurn(share)) if lacks_cpu => Some(share),
-            _ => None,
-        },
-        leaves_as_slow,
-        fall,
-        stay: exit.as_ref().err().copied().filter(|_| stays),
-        avoided: match exit {
-            Ok(exit) if leaves_as_slow => exit.avoided,
-            _ => Vec::new(),
-        },
-    }
-}
-
-/// The other apiservers that are ready, and have been on time for so many intervals.
-fn references<'a>(
-    endpoint: &'a Assessment,
-    all: &'a [Assessment],
+pub(super) fn decide(
+    all: &[Assessment],
+    loads: &[Judgement],
     has_loss: bool,
-    intervals: u32,
-) -> impl Iterator<Item = &'a Assessment> {
-    all.iter().filter(move |other| {
-        other.endpoint != endpoint.endpoint
-            && other.is_reference(has_loss)
-            && other.pings.is_good_for(intervals)
-    })
+) -> Vec<Option<Eviction>> {
+    let all: Vec<_> = all.iter().zip(loads).collect();
+    let decide = |&(endpoint, load): &(_, _)| eviction(endpoint, load, &all, has_loss);
+    all.iter().map(decide).collect()
 }
 
-/// `has_room` means that the other apiservers can take this node's clients now.
 fn eviction(
     endpoint: &Assessment,
-    all: &[Assessment],
+    load: &Judgement,
+    all: &[(&Assessment, &Judgement)],
     has_loss: bool,
-    has_room: bool,
 ) -> Option<Eviction> {
-    let pings = &endpoint.pings;
-    let references = |intervals| references(endpoint, all, has_loss, intervals);
+    let (pings, has_room) = (&endpoint.pings, load.has_room);
+    let references = |intervals| {
+        all.iter()
+            .filter(move |(other, _)| other.is_reference_for(endpoint, has_loss, intervals))
+    };
 
     let ignores_pings = pings.unanswered() >= FAULT_INTERVALS
         && pings.late_of_last(FAULT_INTERVALS) == FAULT_INTERVALS
         && !endpoint.may_ping_silent_backend;
     let looks_dead = (ignores_pings || endpoint.dials.unanswered() >= FAULT_INTERVALS)
-        && (has_room || !overload::explains_silence(endpoint));
+        && (has_room || load.excuse != Excuse::Silence);
     let is_dead = looks_dead && references(FAULT_INTERVALS).next().is_some();
     let stays_dead = if ignores_pings {
         pings.good_of_last(SESSION_INTERVALS) == 0
@@ -192,16 +117,18 @@ fn eviction(
     // After so long, any other way to an apiserver is better, even a load balancer that may lead back.
     let ends_sessions = looks_dead
         && stays_dead
-        && (is_dead || all.iter().any(Assessment::is_working_load_balancer));
+        && (is_dead
+            || all
+                .iter()
+                .any(|(other, _)| other.is_working_load_balancer()));
 
-    let may_leave =
-        !endpoint.is_load_balancer() && (has_room || !overload::explains_symptoms(endpoint));
+    let may_leave = !endpoint.is_load_balancer() && (has_room || load.excuse == Excuse::None);
 
     // Reset connections for lost etcd only if another apiserver could reach etcd at the same time.
     // If etcd stalls for all apiservers, failing over would not help.
     let is_without_etcd = may_leave
         && endpoint.without_etcd.as_ref().is_some_and(|lost| {
-            let mut periods = references(FAULT_INTERVALS).flat_map(|other| &other.with_etcd);
+            let mut periods = references(FAULT_INTERVALS).flat_map(|(other, _)| &other.with_etcd);
             periods.any(|had| {
                 let first = *had.start().max(lost.start());
                 first <= *had.end() && first + ETCD_SKEW <= *lost.end()
@@ -210,10 +137,11 @@ fn eviction(
 
     // A degraded endpoint still answers now and then. If it ranked first at those times, its
     // clients would return after each eviction.
-    let class = endpoint.class_while_answering();
+    let class = endpoint.class_while_answering(load.standing);
     let better = |intervals| {
-        references(intervals)
-            .filter(move |other| class.is_none() || other.class_while_answering() < class)
+        references(intervals).filter(move |(other, load)| {
+            class.is_none() || other.class_while_answering(load.standing) < class
+        })
     };
     let is_late = pings.is_late_now() && pings.is_slow();
     let is_slower = is_late
@@ -222,7 +150,7 @@ fn eviction(
     let is_hung = endpoint.readiness == Some(ApiserverState::NoAnswer)
         && endpoint.is_reported
         && better(FAULTLESS_INTERVALS)
-            .any(|other| other.ready_time >= FAULTLESS_INTERVALS * PING_INTERVAL);
+            .any(|(other, _)| other.ready_time >= FAULTLESS_INTERVALS * PING_INTERVAL);
     let is_degraded = may_leave && (is_slower || is_hung);
 
     let lost_flows = CUT_OFF_INTERVALS..CUT_OFF_INTERVALS + LOST_FLOW_INTERVALS;
@@ -264,6 +192,7 @@ fn eviction(
 mod tests {
     use super::ResetReason::{CutOff, Dead, Degraded, WithoutEtcd};
     use super::*;
+    use crate::engine::assessment::Standing;
     use crate::engine::endpoint::{HealthState, Source};
     use crate::engine::endpoint_set::Entry;
     use crate::engine::monitor::Monitor;
@@ -307,10 +236,14 @@ mod tests {
     ) -> Option<ResetReason> {
         let other = Assessment {
             endpoint: testing::apiserver(2),
-            score: Some(other.class()),
+            score: Some(other.class(Standing::Usual)),
             ..other.clone()
         };
-        eviction(endpoint, &[other], has_loss, has_room).map(|eviction| eviction.reason)
+        let load = Judgement {
+            has_room,
+            ..Judgement::default()
+        };
+        eviction(endpoint, &load, &[(&other, &load)], has_loss).map(|eviction| eviction.reason)
     }
 
     fn reason(endpoint: &Assessment, other: &Assessment) -> Option<ResetReason> {

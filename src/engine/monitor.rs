@@ -18,21 +18,21 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::assessment::{Assessment, RoundTrips, Standing};
-use super::detector::Decision;
+use super::assessment::{Assessment, RoundTrips};
+use super::decision::Decision;
 use super::dials::Dials;
 use super::endpoint::{Endpoint, EndpointTag};
 use super::endpoint_set::Entry;
 use super::event::{
-    ApiserverState, Certificate, Cpu, Effect, HealthState, Hold, PingEvent, PingOrder, ProbeLimits,
-    ProbeOutcome, ProbeRequest, ProbeResult,
+    ApiserverState, Certificate, Cpu, Effect, HealthState, Hold, Notice, PingEvent, PingOrder,
+    ProbeLimits, ProbeOutcome, ProbeRequest, ProbeResult, ResetOrder,
 };
 use super::eviction::{Eviction, ResetReason};
 use super::history::History;
 use super::jitter::Jitter;
 use super::latency::Latency;
 use super::ping_history::Interval;
-use super::pinger::{OVERLOAD_INTERVALS, Pinger, Step};
+use super::pinger::{HANG_INTERVALS, Pinger, Step};
 use super::policy::LASTING_FAULT_TIME;
 use super::probe_schedule::{MIN_RECHECK_DELAY, ProbeSchedule};
 use super::readiness::Readiness;
@@ -61,7 +61,7 @@ const LOAD_BALANCER_CHECK_INTERVALS: u32 = 60;
 pub(super) struct Context {
     pub(super) has_answering_endpoint: bool,
     pub(super) has_ready_apiserver: bool,
-    /// At least one apiserver is ready and not overloaded.
+    /// At least one apiserver is ready, and has not just stalled.
     pub(super) has_responsive_apiserver: bool,
     /// An apiserver is silent, and a load balancer may still lead to it.
     pub(super) has_silent_backend: bool,
@@ -81,12 +81,11 @@ pub(super) struct Monitor {
     pinger: Pinger,
     dials: Dials,
     readiness: Readiness,
-    pub(super) strain: StrainRecord,
-    pub(super) standing: Standing,
+    strain: StrainRecord,
     /// The apiserver is slow, and its clients have nowhere better to go.
     pub(super) has_stranded_clients: bool,
     /// What held back the last eviction.
-    pub(super) held_by: Option<Hold>,
+    held_by: Option<Hold>,
     /// How `/readyz` failed when it last did, for messages.
     readyz_failure: String,
     pub(super) latency: Latency,
@@ -94,7 +93,7 @@ pub(super) struct Monitor {
     certificate: Option<Certificate>,
     /// Set while the failure detector wants this endpoint's connections reset.
     eviction: Option<Eviction>,
-    /// When the detector last wanted that because the apiserver had lost etcd.
+    /// When they were last reset because the apiserver had lost etcd.
     evicted_without_etcd: Option<Moment>,
     /// The endpoint is a load balancer whose silence may be that of an apiserver behind it.
     may_ping_silent_backend: bool,
@@ -126,7 +125,6 @@ impl Monitor {
             dials: Dials::default(),
             readiness: Readiness::default(),
             strain: StrainRecord::default(),
-            standing: Standing::Usual,
             has_stranded_clients: false,
             held_by: None,
             readyz_failure: String::new(),
@@ -177,9 +175,7 @@ impl Monitor {
             with_etcd: self.readiness.with_etcd(now),
             without_etcd: self.readiness.without_etcd(now),
             strain: self.strain.assess(now),
-            standing: self.standing,
             score: self.score,
-            eviction: self.eviction,
             is_withheld: !self.is_ready() && self.evicted_without_etcd.is_some_and(is_recent),
         }
     }
@@ -367,26 +363,71 @@ impl Monitor {
         self.readiness.set_status(now, None);
     }
 
-    /// Notes the failure detector's decision.
-    pub(super) fn record_decision(
+    /// Tells the proxy to reset connections: at once when the decision changes, and then every second
+    /// while the failure lasts. Call this before [`Monitor::remember`].
+    pub(super) fn order_resets(
+        &mut self,
+        decision: &Decision<'_>,
+        has_closed_interval: bool,
+        effects: &mut Vec<Effect>,
+    ) {
+        let (endpoint, connections) = (self.endpoint, self.connections);
+        if let Some(reason) = decision.stay()
+            && self.strain.needs_explanation()
+        {
+            effects.push(Effect::Notice(Notice::ClientsStay {
+                endpoint,
+                reason,
+                connections,
+            }));
+        }
+        let Some(eviction) = decision.wanted else {
+            return;
+        };
+        let held_by = decision.held_by;
+        if self.eviction.is_none() || held_by != self.held_by {
+            let reason = eviction.reason;
+            effects.push(Effect::Notice(Notice::EvictionBegan {
+                endpoint,
+                reason,
+                connections,
+                held_by,
+            }));
+        }
+        if held_by.is_none() && (has_closed_interval || self.eviction != Some(eviction)) {
+            effects.push(Effect::Reset(endpoint, ResetOrder::Evict(eviction)));
+        }
+    }
+
+    /// The last step of a pass. `score` is the endpoint's new rank.
+    pub(super) fn remember(
         &mut self,
         now: Moment,
-        decision: &Decision,
+        decision: &Decision<'_>,
+        score: Option<Score>,
         has_closed_interval: bool,
     ) {
-        let eviction = decision.eviction;
-        self.eviction = eviction;
-        self.has_stranded_clients = decision.stay.is_some();
-        if decision.is_starved {
+        self.score = score;
+        self.eviction = decision.wanted;
+        self.held_by = decision.held_by;
+        self.has_stranded_clients = decision.stay().is_some();
+        if decision.load.is_starved {
             self.strain.note_starvation();
         }
-        if let Some(share) = decision.turns.filter(|_| has_closed_interval) {
+        // If turns passed during a pause, all nodes would leave together at its end.
+        if let Some(share) = decision.load.turns
+            && has_closed_interval
+            && decision.held_by.is_none()
+        {
             self.strain.advance_turns(share, self.jitter.next());
         }
-        if decision.leaves_as_slow {
-            self.strain.note_left_as_slow(now, decision.fall);
+        if decision.leaves_as_slow() {
+            self.strain.note_left_as_slow(now, decision.load.fall);
         }
-        if eviction.is_some_and(|eviction| eviction.reason == ResetReason::WithoutEtcd) {
+        if decision.is_avoided {
+            self.strain.avoid(now);
+        }
+        if decision.leaves_without_etcd() {
             self.evicted_without_etcd = Some(now);
         }
     }
@@ -450,7 +491,7 @@ impl Monitor {
     ) {
         self.readiness.check_recovery(now);
         if self.pinger.is_waiting_for_process() {
-            self.probes.note_overload(now);
+            self.probes.note_stall(now);
         }
         // A failed probe must not delay the renewal of the ping connection until the apiserver
         // closes it. Only a renewal can show that a firewall refuses dials while pings work.
@@ -463,12 +504,12 @@ impl Monitor {
         }
         // If pings through a load balancer go unanswered, reconnect: the new connection may reach
         // another apiserver. `patience` is how many seconds of silence to tolerate first. It is
-        // longer while all apiservers are overloaded or not ready, because another one would be no
+        // longer while all apiservers stall or are not ready, because another one would be no
         // better.
         let patience = if context.has_responsive_apiserver {
             1
         } else {
-            OVERLOAD_INTERVALS
+            HANG_INTERVALS
         };
         let has_other_backend =
             self.entry.is_load_balancer() && self.pinger.history().unanswered() > patience;
@@ -603,10 +644,10 @@ impl Monitor {
         let (code, certificate) = match probe.outcome.clone() {
             ProbeOutcome::Status { code, expired } if expired => (code, Certificate::Expired),
             ProbeOutcome::Status { code, .. } => (code, Certificate::Valid),
-            // Do not count a handshake timeout against a remote apiserver that is overloaded. Its
-            // late pings already show the overload.
+            // Do not count a handshake timeout against a remote apiserver that stalls. Its late
+            // pings already show that.
             ProbeOutcome::HandshakeTimedOut
-                if self.probes.is_overloaded(now) && !self.entry.is_local() =>
+                if self.probes.has_stalled(now) && !self.entry.is_local() =>
             {
                 return;
             }

@@ -38,9 +38,9 @@ use std::time::Duration;
 use super::assessment::{Assessment, Standing};
 use super::cpu::Cpu;
 use super::endpoint::{Endpoint, HealthState};
-use super::event::StayReason;
-use super::ping_history::FAULT_INTERVALS;
-use super::pinger::OVERLOAD_INTERVALS;
+use super::event::{ApiserverState, StayReason};
+use super::ping_history::{FAULT_INTERVALS, FAULTLESS_INTERVALS};
+use super::pinger::HANG_INTERVALS;
 use super::policy::PING_INTERVAL;
 use super::strain::Fall;
 
@@ -59,20 +59,102 @@ const SILENCE_TIME: Duration = Duration::from_secs(4);
 const SYMPTOM_TIME: Duration = Duration::from_secs(20);
 const NO_RETURN_TIME: Duration = Duration::from_mins(5);
 
+/// What the load of the apiservers means for the clients of one endpoint.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Judgement {
+    /// How it ranks for new connections.
+    pub(super) standing: Standing,
+    pub(super) excuse: Excuse,
+    /// It is slow, or has a symptom, for a lack of CPU.
+    pub(super) lacks_cpu: bool,
+    /// The other apiservers can take this node's clients now.
+    pub(super) has_room: bool,
+    /// The other apiservers that must not get those clients.
+    pub(super) avoided: Vec<Endpoint>,
+    /// Why no node's clients leave, although it lacks CPU.
+    pub(super) stay: Option<StayReason>,
+    /// The share of the nodes whose turn comes in this interval.
+    pub(super) turns: Option<f64>,
+    pub(super) is_starved: bool,
+    pub(super) fall: Option<Fall>,
+}
+
+/// The faults that an overload explains, so that they evict only if the clients have room.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Excuse {
+    #[default]
+    None,
+    Symptoms,
+    /// The symptoms, and unanswered pings too.
+    Silence,
+}
+
+/// Says whether the clients of `endpoint` stay or leave if it is slow, and for where. `has_loss` means that
+/// a ping to any endpoint was retransmitted recently.
+pub(super) fn judge(endpoint: &Assessment, all: &[Assessment], has_loss: bool) -> Judgement {
+    let (pings, strain) = (&endpoint.pings, &endpoint.strain);
+    let is_overloaded = explains_symptoms(endpoint);
+    let mut judgement = Judgement {
+        standing: standing(endpoint, all),
+        excuse: match is_overloaded {
+            true if explains_silence(endpoint) => Excuse::Silence,
+            true => Excuse::Symptoms,
+            false => Excuse::None,
+        },
+        ..Judgement::default()
+    };
+    let has_symptom = is_overloaded
+        && (endpoint.without_etcd.is_some()
+            || endpoint.readiness == Some(ApiserverState::NoAnswer));
+    if endpoint.is_load_balancer() || !pings.is_late_now() && !has_symptom {
+        return judgement;
+    }
+
+    let intervals = if has_loss {
+        FAULTLESS_INTERVALS
+    } else {
+        FAULT_INTERVALS
+    };
+    let is_reference = |other: &&Assessment| other.is_reference_for(endpoint, has_loss, intervals);
+    let references: Vec<_> = all.iter().filter(is_reference).collect();
+    judgement.fall = fall(endpoint, &references);
+    judgement.lacks_cpu = has_symptom || pings.is_slow() && (!strain.has_loss || is_overloaded);
+    match find_exit(endpoint, judgement.fall, &references, all) {
+        Ok(Exit {
+            pace: Pace::Together,
+            avoided,
+        }) => {
+            judgement.has_room = true;
+            judgement.avoided = avoided;
+            judgement.is_starved = is_verdict_due(endpoint);
+        }
+        Ok(Exit {
+            pace: Pace::InTurn(share),
+            avoided,
+        }) => {
+            judgement.has_room = strain.is_turn;
+            judgement.avoided = avoided;
+            judgement.turns = judgement.lacks_cpu.then_some(share);
+        }
+        Err(reason) => judgement.stay = judgement.lacks_cpu.then_some(reason),
+    }
+    judgement
+}
+
 /// Whether the nodes may soon have to decide about an apiserver, so that they need fresh figures.
 pub(super) fn needs_fresh_figures(all: &[Assessment]) -> bool {
     all.iter().any(|endpoint| {
         let (pings, strain) = (&endpoint.pings, &endpoint.strain);
         let is_slowing = pings.delayed_of_last(2 * FAULT_INTERVALS) >= ALARM_INTERVALS
             && (pings.late_of_last(2 * FAULT_INTERVALS) > 0 || strain.is_saturated())
-            && pings.unanswered() <= OVERLOAD_INTERVALS;
+            && pings.unanswered() <= HANG_INTERVALS;
         let has_symptom = explains_symptoms(endpoint) && !strain.symptom_time.is_zero();
         !endpoint.is_load_balancer() && (is_slowing || has_symptom)
     })
 }
 
 /// Whether a failing `/readyz` or packet loss may be only a symptom of the apiserver's own load.
-pub(super) fn explains_symptoms(endpoint: &Assessment) -> bool {
+fn explains_symptoms(endpoint: &Assessment) -> bool {
     let (pings, strain) = (&endpoint.pings, &endpoint.strain);
     let has_backlog = pings.has_backlog()
         && !strain.has_repeated_loss
@@ -82,7 +164,7 @@ pub(super) fn explains_symptoms(endpoint: &Assessment) -> bool {
 
 /// Whether unanswered pings may be such a symptom too. An apiserver that hangs uses no CPU, and a
 /// machine that is gone sends no figures.
-pub(super) fn explains_silence(endpoint: &Assessment) -> bool {
+fn explains_silence(endpoint: &Assessment) -> bool {
     explains_symptoms(endpoint)
         && endpoint.strain.cpu_age < FRESH_TIME
         && !endpoint.pings.is_unreachable()
@@ -90,14 +172,14 @@ pub(super) fn explains_silence(endpoint: &Assessment) -> bool {
 
 /// How the clients of a slow apiserver may leave it.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Exit {
-    pub(super) pace: Pace,
+struct Exit {
+    pace: Pace,
     /// The other apiservers that must not get these clients.
-    pub(super) avoided: Vec<Endpoint>,
+    avoided: Vec<Endpoint>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Pace {
+enum Pace {
     /// The apiserver is starved, so all nodes leave now.
     Together,
     /// This share of the nodes leaves in each second.
@@ -105,7 +187,7 @@ pub(super) enum Pace {
 }
 
 /// Finds room for the clients of `slow` among `references`: those of `all` that are ready and on time.
-pub(super) fn find_exit(
+fn find_exit(
     slow: &Assessment,
     fall: Option<Fall>,
     references: &[&Assessment],
@@ -157,7 +239,7 @@ pub(super) fn find_exit(
 
 /// Whether a verdict of starvation would rest on figures from this fault. Older ones may be from before
 /// an overload, and count only if no others come in time.
-pub(super) fn is_verdict_due(slow: &Assessment) -> bool {
+fn is_verdict_due(slow: &Assessment) -> bool {
     let pings = &slow.pings;
     let is_early = pings.late_of_last(2 * FAULT_INTERVALS) >= EARLY_INTERVALS
         && slow.strain.cpu_age < FRESH_TIME;
@@ -165,7 +247,7 @@ pub(super) fn is_verdict_due(slow: &Assessment) -> bool {
 }
 
 /// Whether the apiserver's use of CPU has fallen, and how that is known.
-pub(super) fn fall(slow: &Assessment, references: &[&Assessment]) -> Option<Fall> {
+fn fall(slow: &Assessment, references: &[&Assessment]) -> Option<Fall> {
     let is_heard = |other: &&Assessment| {
         other.strain.cpu.is_some() && other.strain.cpu_age + SILENCE_TIME <= slow.strain.cpu_age
     };
@@ -188,7 +270,7 @@ fn would_return(slow: &Assessment, fall: Option<Fall>, target: &Assessment) -> b
 }
 
 /// How the overload changes the ranking of `endpoint` for new connections.
-pub(super) fn standing(endpoint: &Assessment, all: &[Assessment]) -> Standing {
+fn standing(endpoint: &Assessment, all: &[Assessment]) -> Standing {
     if endpoint.strain.is_avoided {
         return Standing::Avoided;
     }

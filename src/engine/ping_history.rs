@@ -4,6 +4,9 @@ use serde::{Deserialize, Serialize};
 
 /// An endpoint counts as faulty after this many one-second ping intervals without a timely answer.
 pub(super) const FAULT_INTERVALS: u32 = 5;
+/// With packet loss, a reference must have been almost faultless for this many intervals. On a lossy link
+/// of this node, some apiserver is on time for a few seconds by chance.
+pub(super) const FAULTLESS_INTERVALS: u32 = 30;
 
 /// The outcome of pinging one endpoint for one second.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -4,7 +4,7 @@
 //! credentials, writes no audit line, and costs an apiserver about 50 µs. Every node can therefore
 //! ping every apiserver every second, at any cluster size.
 //!
-//! - One ping is outstanding at a time, so an overloaded apiserver gets fewer pings.
+//! - One ping is outstanding at a time, so a slow apiserver gets fewer pings.
 //! - A ping is late after 0.5 s plus the path's round trip, or if the kernel retransmits it.
 //! - The ClientHello of a new connection counts as that connection's first ping.
 //! - While TCP has not acknowledged a ping, the agent opens a *test connection* every second. That
@@ -45,9 +45,8 @@ const FAST_INTERVALS: u32 = 5;
 const CONNECTION_LIFETIME: Duration = Duration::from_secs(85);
 /// An endpoint without HTTP/2 cannot be pinged, so it is checked by reconnecting this often.
 const HTTP1_CONNECTION_LIFETIME: Duration = Duration::from_secs(20);
-/// An apiserver that answers no ping for more than this many seconds counts as hung, not
-/// overloaded.
-pub(super) const OVERLOAD_INTERVALS: u32 = 10;
+/// An apiserver that answers no ping for more than this many seconds counts as hung, not slow.
+pub(super) const HANG_INTERVALS: u32 = 10;
 /// If a ping has waited this long when the network recovers, the agent may replace the ping
 /// connection. By then TCP retransmits so rarely that a new connection gets an answer sooner.
 const MAX_BACKOFF: Duration = Duration::from_secs(7);
@@ -360,10 +359,10 @@ impl Pinger {
         match &self.outstanding {
             Some(ping) if ping.is_overdue() && ping.is_acknowledged() => {
                 // The endpoint's kernel has acknowledged the ping, but the apiserver has not
-                // answered. If it is merely overloaded, replace the connection on schedule, or all
+                // answered. If it is merely slow, replace the connection on schedule, or all
                 // nodes would reconnect together when it recovers. If it hangs, skip the scheduled
                 // replacement, because the handshakes would only pile up there.
-                let is_hung = self.history.unanswered() > OVERLOAD_INTERVALS;
+                let is_hung = self.history.unanswered() > HANG_INTERVALS;
                 ping.is_abandoned || has_other_backend || now >= connection.replace_at && !is_hung
             }
             Some(ping) if ping.is_overdue() => ping.is_abandoned,

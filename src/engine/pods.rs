@@ -4,37 +4,40 @@
 //! The root service cannot tell a pod's HTTP/2 connections from `exec` sessions, which cannot
 //! resume. It therefore resets connections only when their apiserver fails, never to rebalance them.
 
-use super::assessment::Assessment;
+use super::decision::Decision;
 use super::event::{HealthState, PodOrders, ResetReason};
 
 /// Computes which apiservers this node's pods should use and avoid, and which of their connections
-/// to reset. If `evicts` is false, established connections are left alone.
-pub(super) fn orders(all: &[Assessment], evicts: bool) -> PodOrders {
+/// to reset.
+pub(super) fn orders(all: &[Decision<'_>]) -> PodOrders {
     let mut apiservers = Vec::from_iter(all);
-    apiservers.retain(|apiserver| !apiserver.entry.service_addresses.is_empty());
+    apiservers.retain(|apiserver| !apiserver.endpoint.entry.service_addresses.is_empty());
     // Without a target, pods could return to an apiserver that they have just left for lost etcd.
     // They had better wait for one whose ping is overdue.
-    let has_withheld = apiservers.iter().any(|apiserver| apiserver.is_withheld);
-    let state = |apiserver: &Assessment| match apiserver.ranked_state() {
-        HealthState::Suspect if has_withheld => apiserver.state_while_answering,
-        state => state,
-    };
-    let ready = apiservers
-        .iter()
-        .filter(|apiserver| state(apiserver) == HealthState::Ready && !apiserver.entry.is_omitted);
-    let fewest_doubts = ready.map(|apiserver| apiserver.doubts()).min();
+    let has_withheld = apiservers.iter().any(|apiserver| apiserver.is_withheld());
+    let state =
+        |apiserver: &Decision<'_>| match apiserver.endpoint.ranked_state(apiserver.standing()) {
+            HealthState::Suspect if has_withheld => apiserver.endpoint.state_while_answering,
+            state => state,
+        };
+    let doubts = |apiserver: &Decision<'_>| apiserver.endpoint.doubts(apiserver.standing());
+    let ready = apiservers.iter().filter(|apiserver| {
+        state(apiserver) == HealthState::Ready && !apiserver.endpoint.entry.is_omitted
+    });
+    let fewest_doubts = ready.map(|apiserver| doubts(apiserver)).min();
 
     let (mut orders, mut is_cut_off) = (PodOrders::default(), false);
     for apiserver in apiservers {
-        let addresses = &apiserver.entry.service_addresses;
+        let entry = &apiserver.endpoint.entry;
+        let addresses = &entry.service_addresses;
         match state(apiserver) {
             // Neither use nor avoid an apiserver that has not been probed yet.
             HealthState::Unverified => {}
             HealthState::Ready
-                if apiserver.eviction.is_none()
-                    && fewest_doubts.is_none_or(|fewest| apiserver.doubts() <= fewest) =>
+                if apiserver.wanted.is_none()
+                    && fewest_doubts.is_none_or(|fewest| doubts(apiserver) <= fewest) =>
             {
-                if !apiserver.entry.is_omitted {
+                if !entry.is_omitted {
                     orders.targets.extend(addresses);
                 }
             }
@@ -44,10 +47,10 @@ pub(super) fn orders(all: &[Assessment], evicts: bool) -> PodOrders {
                 // is such a pod, and must lose its lease for the VIP to move to a healthy node.
                 // This applies even if the node does not hold the VIP now, or kube-vip could win
                 // the lease back.
-                orders.skips_host_network |= apiserver.entry.is_local();
+                orders.skips_host_network |= entry.is_local();
             }
         }
-        if evicts && let Some(eviction) = apiserver.eviction {
+        if let Some(eviction) = apiserver.eviction() {
             is_cut_off |= eviction.reason == ResetReason::CutOff;
             orders.evicted.extend(
                 addresses

@@ -22,9 +22,9 @@ const MAX_OWN_PROBES: u32 = 10;
 /// it, a series of triggers would spend all tokens at once, on the same answer.
 pub(super) const MIN_RECHECK_DELAY: Duration = Duration::from_secs(2);
 /// After an overdue ping, probes wait for at least this long.
-const MIN_OVERLOAD_PAUSE: Duration = Duration::from_secs(2);
+const MIN_STALL_PAUSE: Duration = Duration::from_secs(2);
 /// They wait for a random part of this time more, so that the nodes do not all resume at once.
-const OVERLOAD_PAUSE_SPREAD: Duration = Duration::from_secs(8);
+const STALL_PAUSE_SPREAD: Duration = Duration::from_secs(8);
 
 #[derive(Debug)]
 pub(super) struct ProbeSchedule {
@@ -32,7 +32,7 @@ pub(super) struct ProbeSchedule {
     next: Moment,
     /// The number of probes that await their result.
     pending: u32,
-    overloaded_until: Moment,
+    stalled_until: Moment,
     /// When the token bucket is full again. Each handshake moves this `TIME_PER_HANDSHAKE` later.
     refilled: Moment,
     jitter: Jitter,
@@ -44,7 +44,7 @@ impl ProbeSchedule {
             last: None,
             next: Moment::START,
             pending: 0,
-            overloaded_until: Moment::START,
+            stalled_until: Moment::START,
             refilled: Moment::START,
             jitter: Jitter::new(seed),
         }
@@ -54,15 +54,14 @@ impl ProbeSchedule {
         self.pending > 0
     }
 
-    pub(super) fn is_overloaded(&self, now: Moment) -> bool {
-        now < self.overloaded_until
+    pub(super) fn has_stalled(&self, now: Moment) -> bool {
+        now < self.stalled_until
     }
 
     /// Postpones probes until the apiserver has answered pings promptly for a while. Otherwise all
     /// nodes would probe at its first answer, and their handshakes would overload it again.
-    pub(super) fn note_overload(&mut self, now: Moment) {
-        self.overloaded_until =
-            now + MIN_OVERLOAD_PAUSE + OVERLOAD_PAUSE_SPREAD.mul_f64(self.jitter.next());
+    pub(super) fn note_stall(&mut self, now: Moment) {
+        self.stalled_until = now + MIN_STALL_PAUSE + STALL_PAUSE_SPREAD.mul_f64(self.jitter.next());
     }
 
     /// Makes the next probe due at `at`, unless it is due earlier.
@@ -102,7 +101,7 @@ impl ProbeSchedule {
     /// Returns whether to probe a remote endpoint now. `interval` is the longest time between two
     /// probes.
     pub(super) fn start_probe(&mut self, now: Moment, interval: Duration) -> bool {
-        if self.is_pending() || self.is_overloaded(now) {
+        if self.is_pending() || self.has_stalled(now) {
             return false;
         }
         // If the interval has shrunk, reschedule at random, so that nodes do not probe in step.
@@ -183,7 +182,7 @@ mod tests {
     #[test]
     fn probes_keep_their_interval_and_no_trigger_breaks_the_ceiling() {
         assert!((20..=26).contains(&probes(|_, _| {}).len()));
-        assert_eq!(probes(ProbeSchedule::note_overload), []);
+        assert_eq!(probes(ProbeSchedule::note_stall), []);
         let triggered = probes(|schedule, _| schedule.trigger());
         assert!(triggered.len() > 30);
         for eleven in triggered.windows(11) {

@@ -7,7 +7,8 @@
 
 use std::time::Duration;
 
-use super::assessment::{Assessment, Standing};
+use super::assessment::Standing;
+use super::decision::Decision;
 use super::endpoint::{Endpoint, Source};
 use super::endpoint_set::Tier;
 use super::policy;
@@ -43,14 +44,15 @@ struct Candidate {
 }
 
 impl Candidate {
-    fn of(endpoint: &Assessment) -> Candidate {
+    fn of(decision: &Decision<'_>) -> Candidate {
+        let (endpoint, standing) = (decision.endpoint, decision.standing());
         let round_trips = endpoint.round_trips;
         Candidate {
             endpoint: endpoint.endpoint,
-            class: endpoint.class(),
+            class: endpoint.class(standing),
             is_answering: endpoint.is_answering,
             has_late_pings: endpoint.has_late_pings(),
-            keeps_clients: endpoint.standing == Standing::KeepsClients,
+            keeps_clients: standing == Standing::KeepsClients,
             sources: endpoint.entry.sources.clone(),
             rtt: round_trips.estimate,
             own_rtt: round_trips.own,
@@ -66,25 +68,28 @@ impl Candidate {
 /// `is_starting` means that the agent has just started. `discovers` means that it may then still find
 /// apiservers, so that the load balancer must wait for those.
 pub(super) fn route(
-    all: &[Assessment],
+    all: &[Decision<'_>],
     is_starting: bool,
     discovers: bool,
 ) -> (Routing, Vec<Score>) {
     // Use a last resort only if all endpoints of the better tiers fail.
-    let working = all
-        .iter()
-        .filter(|endpoint| !endpoint.is_retired && !endpoint.has_failed());
-    let best_tier = working.map(|endpoint| endpoint.entry.tier).min();
-    let mut apiservers = all.iter().filter(|endpoint| !endpoint.is_load_balancer());
-    let awaits_apiserver = is_starting && discovers && !apiservers.any(Assessment::is_ready);
+    let working = all.iter().filter(|decision| {
+        !decision.endpoint.is_retired && !decision.endpoint.has_failed(decision.standing())
+    });
+    let best_tier = working.map(|decision| decision.endpoint.entry.tier).min();
+    let mut endpoints = all.iter().map(|decision| decision.endpoint);
+    let awaits_apiserver = is_starting
+        && discovers
+        && !endpoints.any(|endpoint| endpoint.is_ready() && !endpoint.is_load_balancer());
 
-    let eligible = all.iter().filter(|endpoint| {
+    let eligible = all.iter().filter(|decision| {
+        let endpoint = decision.endpoint;
         let tier = endpoint.entry.tier;
         let is_too_early = awaits_apiserver && endpoint.is_load_balancer()
             || is_starting && tier == Tier::Unsigned;
         !endpoint.is_retired
             && endpoint.is_admissible
-            && !endpoint.is_withheld
+            && !decision.is_withheld()
             && !is_too_early
             && best_tier.is_none_or(|best| tier <= best)
     });

@@ -216,6 +216,32 @@ fn clients_return_within_five_minutes_if_the_second_fault_is_of_the_other_kind()
 }
 
 #[test]
+fn an_eviction_that_a_pause_has_held_back_refuses_no_later_failover() {
+    let mut node = node_with(1, [IDLE; 3]);
+    node.handle(Event::PausedUntil(node.now + secs(20)));
+    node.servers = [(apiserver(1), LATE), (apiserver(3), Server::Silent)].into();
+    play(&mut node, [FULL, IDLE, None], 15);
+    node.set(1, Server::Status(200));
+    play(&mut node, [IDLE, IDLE, None], 15);
+    node.set(2, LATE);
+    play(&mut node, [IDLE, FULL, None], FAILOVER_TIME.as_secs());
+    assert_eq!((has_left(&node, 1), has_left(&node, 2)), (false, true));
+}
+
+#[test]
+fn nodes_still_take_turns_after_a_pause() {
+    let figures = [FULL, Some([700, 700, 300]), Some([700, 700, 300])];
+    let leaves_at_once = |seed: &u64| {
+        let mut node = node_with(*seed, figures);
+        node.handle(Event::PausedUntil(node.now + secs(60)));
+        node.set(1, LATE);
+        play(&mut node, figures, 62);
+        has_left(&node, 1)
+    };
+    assert!((0..10).filter(leaves_at_once).count() <= 5);
+}
+
+#[test]
 fn the_symptoms_of_an_overload_need_room_for_20_seconds() {
     for symptom in [Server::WithoutEtcd, Server::Lossy] {
         for (figures, waits) in [
