@@ -1,4 +1,4 @@
-# All apiservers are at 80% of their capacity, and one starves. Its clients must leave although the others have no room.
+# All apiservers are at 80% of their capacity, and one starves. Only as many clients may leave as the others have room for.
 cluster:
   nodes: [{control-plane: true, count: 3}, {count: 9}]
   balancer: 0

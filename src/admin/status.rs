@@ -63,6 +63,20 @@ impl Status {
             .filter(|redirect| redirect.state == RedirectState::Active)
     }
 
+    pub(crate) fn upstream(&self, address: SocketAddr) -> Option<&Explanation> {
+        self.upstreams
+            .iter()
+            .find(|upstream| upstream.endpoint.addr() == address)
+    }
+
+    pub(crate) fn is_apiserver(&self, address: SocketAddr) -> bool {
+        let mut sources = self
+            .upstream(address)
+            .into_iter()
+            .flat_map(|upstream| &upstream.sources);
+        sources.any(|source| !matches!(source, Source::LoadBalancer | Source::Cache))
+    }
+
     /// Whether the apiserver at `ip` may have been removed from the cluster: it is down, and
     /// neither the Service `kubernetes` nor gossip lists it. `doctor` does not warn about such
     /// addresses.

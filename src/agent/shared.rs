@@ -21,6 +21,7 @@ use crate::engine::event::CpuSample;
 use crate::engine::{Event, Moment, Routing};
 use crate::gossip::{ActionKind, Gossip, Pause};
 use crate::names::Unresolved;
+use crate::protection::headroom::Shortage;
 use crate::protection::verdict::Finding;
 use crate::proxy::Proxy;
 use crate::support::metrics::label_values;
@@ -70,6 +71,7 @@ pub(crate) struct Conditions {
     /// The error text for `/readyz` until the node first protects its clients; `None` from then on.
     pub(crate) not_yet_protected: Option<String>,
     pub(crate) unprotected_since: Option<Moment>,
+    pub(crate) shortage: Shortage,
 }
 
 impl Conditions {
@@ -85,6 +87,7 @@ impl Conditions {
             root: RootReport::default(),
             not_yet_protected: Some("the agent is starting".to_owned()),
             unprotected_since: None,
+            shortage: Shortage::default(),
         }
     }
 

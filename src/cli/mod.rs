@@ -78,11 +78,11 @@ enum CliCommand {
     /// Changes nothing. Run it as root, with the settings of the agent. Exits with 1 if a check
     /// fails; warnings do not count.
     Doctor(Box<doctor::Doctor>),
-    /// Check that this node can reach the API while the load balancer is down.
+    /// Check that this node keeps the API while the load balancer or one apiserver is down.
     ///
-    /// Cuts this node from the load balancer's address and port, usually for 20 s, and checks that new
-    /// connections work and that kubelet renews its lease. Ends the cut at the first failed check, and
-    /// then exits with 1. If the command is killed, the kernel ends the cut in time.
+    /// Cuts this node from that address and port, usually for 20 s, and checks that new connections work
+    /// and that kubelet renews its lease. Ends the cut at the first failed check, and then exits with 1.
+    /// If the command is killed, the kernel ends the cut in time.
     Drill(drill::Drill),
     /// Collect what a bug report needs in one file, without secrets.
     Bundle(Box<bundle::Bundle>),

@@ -110,6 +110,11 @@ impl Assessment {
         self.entry.is_load_balancer()
     }
 
+    /// The same for all addresses of one apiserver.
+    pub(super) fn apiserver(&self) -> Endpoint {
+        self.entry.first_address.unwrap_or(self.endpoint)
+    }
+
     pub(super) fn is_ready(&self) -> bool {
         self.state == HealthState::Ready
     }

@@ -28,7 +28,7 @@ const CROWDED_DIVISOR: u32 = 4;
 pub struct CpuSample {
     pub period: Duration,
     pub used: Duration,
-    /// The idle time of the CPUs that the apiserver may use, capped by what its quotas have left.
+    /// What it could have got in addition, from idle CPUs and by its weight, within its quotas.
     pub spare: Duration,
     /// What it could get if no other process needed CPU.
     pub limit: Duration,
@@ -51,7 +51,7 @@ pub struct Cpu {
 impl Cpu {
     /// Whether the apiserver gets less than two fifths of the CPU that it has lately needed. One that is
     /// merely overloaded can fall to half, because it also needs less for the same work.
-    pub(super) fn has_fallen(self) -> bool {
+    fn has_fallen(self) -> bool {
         5 * u64::from(self.used) < 2 * u64::from(self.load)
     }
 
@@ -63,7 +63,7 @@ impl Cpu {
     }
 
     /// What the apiserver's load leaves. A busy apiserver has more spare CPU in each lull.
-    pub(super) fn room(self) -> u32 {
+    pub(super) fn headroom(self) -> u32 {
         self.capacity().saturating_sub(self.load)
     }
 
@@ -72,12 +72,8 @@ impl Cpu {
     }
 
     fn has_room(self, percent: u64) -> bool {
-        self.room() > 0 && 100 * u64::from(self.room()) >= percent * u64::from(self.capacity())
-    }
-
-    /// Whether this apiserver could do all the work of `other` too.
-    pub(super) fn can_replace(self, other: Cpu) -> bool {
-        other.load < self.spare
+        self.headroom() > 0
+            && 100 * u64::from(self.headroom()) >= percent * u64::from(self.capacity())
     }
 
     pub(super) fn capacity(self) -> u32 {

@@ -19,8 +19,8 @@
 //! The 4.5 s are the 2 s that the etcd check takes to fail, plus `ETCD_SKEW`. An eviction repeats
 //! every second while the fault lasts. New connections avoid the endpoint even earlier.
 //!
-//! An overload can also cause silence, packet loss, a failing etcd check and a silent `/readyz`. So at
-//! first, those evict from a saturated apiserver only if its clients have [room](super::overload).
+//! An overload can also cause silence, packet loss, a failing etcd check and a silent `/readyz`. So
+//! those evict from an overloaded apiserver only if its clients have [room](super::overload).
 //!
 //! A stopping apiserver closes its port, and keeps its watches for up to a minute. If it loses etcd
 //! or hangs meanwhile, no ping or probe can show that. Neither can silence, because each watch

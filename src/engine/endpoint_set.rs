@@ -65,6 +65,8 @@ pub(super) struct Entry {
     pub(super) reason: String,
     /// The figures that the same node gossips.
     pub(super) cpu: Option<Cpu>,
+    /// The first address that the same node announces.
+    pub(super) first_address: Option<Endpoint>,
 }
 
 impl Entry {
@@ -101,6 +103,7 @@ impl EndpointInputs {
                 {
                     entry.status = record.status;
                     entry.cpu = record.cpu;
+                    entry.first_address = record.endpoints.first().copied();
                     entry.reason.clone_from(&record.reason);
                 }
             }

@@ -55,6 +55,9 @@ pub struct Explanation {
     pub cpu: Option<Cores>,
     /// Whether the apiserver is slow, and its clients have nowhere better to go.
     pub clients_stay: bool,
+    /// The same for all addresses of one apiserver.
+    #[serde(skip)]
+    pub apiserver: Option<Endpoint>,
 }
 
 /// An apiserver's [`Cpu`], in cores.
@@ -95,6 +98,7 @@ impl Explanation {
             unready_s: 0,
             cpu: Some(Cores::from(Cpu::default())),
             clients_stay: false,
+            apiserver: None,
         }
     }
 }
@@ -150,6 +154,7 @@ impl Explanation {
             unready_s: monitor.tracker.unready_time(now).as_secs(),
             cpu: assessment.strain.cpu.map(Cores::from),
             clients_stay: monitor.has_stranded_clients,
+            apiserver: Some(assessment.apiserver()),
         }
     }
 }
@@ -248,8 +253,8 @@ impl Display for StayReason {
             Self::WouldReturn => {
                 "they would return to an apiserver that they have just left as slow"
             }
-            Self::NoRoom => "the other apiservers have too little spare CPU",
-            Self::NoFigures => "this node gets no figures of the other apiservers' CPU",
+            Self::NoRoom => "the other apiservers have too little CPU headroom",
+            Self::NoFigures => "this node gets no CPU metrics of the other apiservers",
         })
     }
 }

@@ -27,7 +27,7 @@ use super::event::{
     ApiserverState, Certificate, Cpu, Effect, HealthState, Hold, Notice, PingEvent, PingOrder,
     ProbeLimits, ProbeOutcome, ProbeRequest, ProbeResult, ResetOrder,
 };
-use super::eviction::{Eviction, ResetReason};
+use super::eviction::Eviction;
 use super::history::History;
 use super::jitter::Jitter;
 use super::latency::Latency;
@@ -228,21 +228,12 @@ impl Monitor {
 
     /// `own_cpu` has the figures of this node's own apiserver.
     pub(super) fn update_strain(&mut self, now: Moment, own_cpu: Option<Cpu>) {
-        use ApiserverState::{Down, NoAnswer, WithoutEtcd};
         let cpu = match self.retired {
             Some(_) => None,
             None if self.entry.is_local() => own_cpu,
             None => self.entry.cpu,
         };
-        let (pings, readiness) = (self.pinger.history(), self.readiness.state());
-        let fails_readyz = matches!(readiness, Some(WithoutEtcd | NoAnswer));
-        self.strain.update(now, cpu, pings, fails_readyz);
-        let is_dead = |eviction: Eviction| eviction.reason == ResetReason::Dead;
-        if self.eviction.is_some_and(is_dead) || readiness == Some(Down) {
-            self.strain.set_may_have_clients(false);
-        } else if self.state() == HealthState::Ready && !pings.is_slow() {
-            self.strain.set_may_have_clients(true);
-        }
+        self.strain.update(now, cpu, self.pinger.history());
     }
 
     /// Whether this is a silent apiserver to which a load balancer may still lead.
@@ -411,8 +402,8 @@ impl Monitor {
         self.eviction = decision.wanted;
         self.held_by = decision.held_by;
         self.has_stranded_clients = decision.stay().is_some();
-        if decision.load.is_starved {
-            self.strain.note_starvation();
+        if decision.load.fits {
+            self.strain.note_fit();
         }
         // If turns passed during a pause, all nodes would leave together at its end.
         if let Some(share) = decision.load.turns
@@ -422,7 +413,7 @@ impl Monitor {
             self.strain.advance_turns(share, self.jitter.next());
         }
         if decision.leaves_as_slow() {
-            self.strain.note_left_as_slow(now, decision.load.fall);
+            self.strain.note_left_as_slow(now);
         }
         if decision.is_avoided {
             self.strain.avoid(now);

@@ -78,7 +78,13 @@ impl PingHistory {
 
     /// Resets the counts of how many seconds the endpoint has left a ping unanswered. Called when
     /// the endpoint responds to a ping or a dial, or when the ping connection closes.
+    ///
+    /// One silence, as in a boot or a freeze, is not slowness. So one that is long enough to pass for that
+    /// now counts as a single late interval.
     pub(super) fn end_silence(&mut self) {
+        if self.unanswered >= FAULT_INTERVALS - 1 {
+            self.late = self.late & u32::MAX.unbounded_shl(self.unanswered) | 1;
+        }
         self.unanswered = 0;
         self.unreachable = 0;
     }

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use super::cpu::Cpu;
 use super::ping_history::{FAULT_INTERVALS, PingHistory};
-use super::policy::PING_INTERVAL;
 use super::time::Moment;
 
 /// Late pings are blamed on packet loss for this long after a retransmission.
@@ -13,6 +12,7 @@ const LOSS_MEMORY: Duration = Duration::from_secs(10);
 const CALM_INTERVALS: u32 = 30;
 /// Evicted clients have connected again within this time.
 const RECONNECT_TIME: Duration = Duration::from_secs(5);
+const NO_RETURN_TIME: Duration = Duration::from_mins(5);
 
 /// The part of an [`Assessment`](super::assessment::Assessment) that concerns overload.
 #[derive(Clone, Copy, Debug, Default)]
@@ -21,36 +21,20 @@ pub(super) struct Strain {
     pub(super) cpu: Option<Cpu>,
     /// The time since those figures arrived.
     pub(super) cpu_age: Duration,
-    /// The apiserver was found to be starved since its pings became late.
-    pub(super) is_starved: bool,
+    /// Its highest load since its pings became late. A starved apiserver's figures fall, but not its work.
+    pub(super) peak_load: Option<u32>,
+    /// That load was found to fit into the other apiservers.
+    pub(super) has_fitted: bool,
     /// A ping to it was retransmitted recently.
     pub(super) has_loss: bool,
     /// Two were. An overload alone causes a retransmission only now and then.
     pub(super) has_repeated_loss: bool,
-    /// For how long it has had a fault that an overload can also cause: a failing etcd check, a silent
-    /// `/readyz`, unanswered pings, or packet loss.
-    pub(super) symptom_time: Duration,
     /// It is this node's turn to leave the apiserver.
     pub(super) is_turn: bool,
-    pub(super) departure: Option<Departure>,
+    /// This node has left it as slow in the last five minutes.
+    pub(super) was_left: bool,
     /// Clients that have just been evicted from another apiserver must not go to this one.
     pub(super) is_avoided: bool,
-}
-
-/// The last time that this node evicted its clients from an apiserver because it was slow.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Departure {
-    pub(super) ago: Duration,
-    /// The fall before the clients left.
-    pub(super) fall: Option<Fall>,
-}
-
-/// A fall in an apiserver's use of CPU.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Fall {
-    Measured,
-    /// Its node has fallen silent, so the figures cannot show the fall.
-    Assumed,
 }
 
 impl Strain {
@@ -63,16 +47,13 @@ impl Strain {
 pub(super) struct StrainRecord {
     cpu: Option<Cpu>,
     received: Moment,
-    is_starved: bool,
+    peak_load: Option<u32>,
+    has_fitted: bool,
     /// The last two retransmissions. The newer is first.
     retransmitted: [Option<Moment>; 2],
-    symptom_since: Option<Moment>,
-    /// The apiserver has worked since it last failed in another way than by being slow.
-    may_have_clients: bool,
     /// The share of the nodes that leave before this one; [`None`] while no node leaves in turn.
     ahead: Option<f64>,
-    left: Option<Moment>,
-    fall: Option<Fall>,
+    left_until: Moment,
     avoided_until: Moment,
     /// The log has said why the clients stay in this fault.
     is_explained: bool,
@@ -83,15 +64,12 @@ impl StrainRecord {
         Strain {
             cpu: self.cpu,
             cpu_age: now.since(self.received),
-            is_starved: self.is_starved,
+            peak_load: self.peak_load,
+            has_fitted: self.has_fitted,
             has_loss: self.recent_losses(now) > 0,
             has_repeated_loss: self.recent_losses(now) > 1,
-            symptom_time: now.since(self.symptom_since.unwrap_or(now)),
             is_turn: self.ahead.is_some_and(|share| share <= 0.0),
-            departure: self.left.map(|at| Departure {
-                ago: now.since(at),
-                fall: self.fall,
-            }),
+            was_left: now < self.left_until,
             is_avoided: now < self.avoided_until,
         }
     }
@@ -101,53 +79,31 @@ impl StrainRecord {
         times.filter(|at| now < *at + LOSS_MEMORY).count()
     }
 
-    /// `cpu` is what the apiserver's node says now. `fails_readyz` means a failing etcd check, or no
-    /// answer.
-    pub(super) fn update(
-        &mut self,
-        now: Moment,
-        cpu: Option<Cpu>,
-        pings: PingHistory,
-        fails_readyz: bool,
-    ) {
+    /// `cpu` is what the apiserver's node says now.
+    pub(super) fn update(&mut self, now: Moment, cpu: Option<Cpu>, pings: PingHistory) {
         let was_late = pings.late_of_last(2 * FAULT_INTERVALS) > 0;
         if cpu != self.cpu && (cpu.is_some() || !was_late) {
-            (self.cpu, self.received) = (cpu, now);
+            self.cpu = cpu;
+            self.received = now;
         }
-        // The verdict ends with the fault. Otherwise it would also apply to an overload that follows.
-        self.is_starved &= pings.late_of_last(FAULT_INTERVALS) > 0;
-        let is_silent = pings.unanswered() >= FAULT_INTERVALS;
-        let has_symptom = fails_readyz || is_silent || self.recent_losses(now) > 0 && was_late;
-        self.ahead = self.ahead.filter(|_| was_late || has_symptom);
-        self.symptom_since = has_symptom.then(|| self.symptom_since.unwrap_or(now));
-        self.is_explained &= has_symptom || pings.late_of_last(CALM_INTERVALS) > 0;
+        let earlier = self.peak_load.filter(|_| was_late);
+        self.peak_load = self.cpu.map(|cpu| cpu.load).max(earlier);
+        // The result ends with the fault. Otherwise it would also apply to an overload that follows.
+        self.has_fitted &= pings.late_of_last(FAULT_INTERVALS) > 0;
+        self.ahead = self.ahead.filter(|_| was_late || pings.has_backlog());
+        self.is_explained &= pings.has_backlog() || pings.late_of_last(CALM_INTERVALS) > 0;
     }
 
     pub(super) fn note_retransmission(&mut self, now: Moment) {
         self.retransmitted = [Some(now), self.retransmitted[0]];
     }
 
-    pub(super) fn note_starvation(&mut self) {
-        self.is_starved = true;
+    pub(super) fn note_fit(&mut self) {
+        self.has_fitted = true;
     }
 
-    /// An apiserver that starts or resumes is slow too, but no client leaves it then.
-    pub(super) fn set_may_have_clients(&mut self, may_have_clients: bool) {
-        self.may_have_clients = may_have_clients;
-    }
-
-    pub(super) fn note_left_as_slow(&mut self, now: Moment, fall: Option<Fall>) {
-        if !self.may_have_clients {
-            return;
-        }
-        // The use of any apiserver falls once its clients have left.
-        if self
-            .left
-            .is_none_or(|at| now >= at + CALM_INTERVALS * PING_INTERVAL)
-        {
-            self.fall = fall;
-        }
-        self.left = Some(now);
+    pub(super) fn note_left_as_slow(&mut self, now: Moment) {
+        self.left_until = now + NO_RETURN_TIME;
     }
 
     /// Lets another `share` of the nodes have their turn. `lot` (0 to 1) places this node among them.

@@ -10,6 +10,7 @@
 //! | [`sweep`] | which connections to a redirected address are reset |
 //! | [`verdict`] | whether the node is protected |
 
+pub(crate) mod headroom;
 pub(crate) mod ownership;
 pub(crate) mod redirect;
 pub(crate) mod sweep;

@@ -103,6 +103,20 @@ tests:
           - {labels: '{alertname="PrismeshAgentRestarts"}', value: 1}
           - {labels: '{alertname="PrismeshClientsStay"}', value: 1}
 
+  - name: a lack of headroom fires after ten minutes, and held resets after a day
+    interval: 1m
+    input_series:
+      - {series: 'prismesh_failover_headroom_cores{job="short"}', values: -1x1500}
+      - {series: 'prismesh_failover_headroom_cores{job="ample"}', values: 1x1435 -1x5 1x60}
+      - {series: 'prismesh_evictions_held{instance="forgotten",cause="setting"}', values: 1x1500}
+      - {series: 'prismesh_evictions_held{instance="paused",cause="pause"}', values: 0x60 1x1440}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 1441m
+        exp_samples:
+          - {labels: '{alertname="PrismeshFailoverHeadroom"}', value: 1}
+          - {labels: '{alertname="PrismeshResetsHeld"}', value: 1}
+
   - name: an upgrade with a rolling reboot, and a pause, stay silent
     interval: 1m
     input_series:

@@ -165,6 +165,11 @@ impl admin::Backend for SharedState {
                 let text = format!("{} is {}", config.node, verdict.headline());
                 view.findings.push(ClusterFinding::problem(text));
             }
+            if let Some(shortage) = self.shortage(&engine) {
+                view.findings.push(ClusterFinding::note(format!(
+                    "Too little headroom: {shortage}"
+                )));
+            }
             if let Some(left) = self.paused_for() {
                 let left = duration(left.as_secs_f64());
                 let text =

@@ -11,6 +11,7 @@ use crate::config::Config;
 use crate::engine::Moment;
 use crate::engine::policy::LASTING_FAULT_TIME;
 use crate::gossip::Gossip;
+use crate::protection::headroom::Headroom;
 use crate::protection::verdict::{Facts, Finding, Level, Paths, Verdict, judge};
 use crate::support::panics;
 
@@ -135,8 +136,22 @@ impl SharedState {
         verdict
     }
 
+    /// Warns if the apiservers have long had too little CPU for a failover.
+    pub(super) fn shortage(&self, engine: &EngineStatus) -> Option<Finding> {
+        let headroom = Headroom::of(&engine.endpoints, engine.cluster_size);
+        let reason = self
+            .conditions
+            .lock()
+            .shortage
+            .update(self.world.clock.now(), headroom)?;
+        Some(Finding::warning(
+            reason,
+            "add CPU, or controllers can lose their leases in it",
+        ))
+    }
+
     fn findings_of_parts(&self, engine: &EngineStatus) -> Vec<Finding> {
-        let mut all = Vec::new();
+        let mut all = Vec::from_iter(self.shortage(engine));
         for reason in self.missing_addresses() {
             all.push(Finding::degraded(
                 reason,

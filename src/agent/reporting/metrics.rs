@@ -12,6 +12,7 @@ use crate::engine::event::{HealthState, ResetReason};
 use crate::engine::explain::Cores;
 use crate::gossip;
 use crate::log::writer;
+use crate::protection::headroom::Headroom;
 use crate::protection::verdict::Level;
 use crate::proxy::forward::{PIPES, PipeStats};
 use crate::proxy::{DialOutcome, ProxyStats, UpstreamCounts};
@@ -70,6 +71,13 @@ impl SharedState {
             "prismesh_cluster_size",
             help,
             u64::from(engine.cluster_size),
+        );
+        metrics.add(
+            Kind::Gauge,
+            "prismesh_failover_headroom_cores",
+            "The CPU that the other apiservers would have left after the worst failover; negative if they lack some",
+            [],
+            Headroom::of(&engine.endpoints, engine.cluster_size).map(|headroom| ([], headroom.cores)),
         );
         let holds = [
             ("pause", self.paused_for().is_some()),

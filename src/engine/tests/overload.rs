@@ -8,10 +8,13 @@ type Figures = Option<[u32; 3]>;
 
 const IDLE: Figures = Some([100, 100, 3_900]);
 const HALF_FULL: Figures = Some([500, 500, 500]);
+const BUSY: Figures = Some([800, 800, 200]);
 const FULL: Figures = Some([1_000, 1_000, 0]);
 const FALLEN: Figures = Some([100, 900, 0]);
 /// Other processes have long taken the CPU.
 const CROWDED: Figures = Some([50, 50, 0]);
+/// A node announces lost etcd or a silent `/readyz` only after more than this time.
+const SYMPTOM_SECONDS: u64 = 4;
 const LATE: Server = Server::Slow(Duration::from_millis(900));
 
 /// A worker beside three healthy apiservers, which push these figures.
@@ -67,7 +70,7 @@ fn has_left(node: &Harness, number: u8) -> bool {
 }
 
 #[test]
-fn all_nodes_leave_a_starved_apiserver_at_once_whether_or_not_it_was_slow_before() {
+fn all_nodes_leave_at_once_if_the_load_fits_into_the_others_together() {
     for before in [
         Server::Status(200),
         Server::Slow(Duration::from_millis(300)),
@@ -75,8 +78,8 @@ fn all_nodes_leave_a_starved_apiserver_at_once_whether_or_not_it_was_slow_before
         for figures in [
             [FULL, IDLE, IDLE],
             [FULL, IDLE, None],
-            [FALLEN, FULL, FULL],
-            [FALLEN, None, None],
+            [FALLEN, HALF_FULL, HALF_FULL],
+            [FULL, Some([50, 50, 950]), Some([50, 50, 950])],
         ] {
             let times = times_until_eviction(3, before, figures);
             assert!(times.iter().all(is_in_time), "{figures:?}: {times:?}");
@@ -86,7 +89,7 @@ fn all_nodes_leave_a_starved_apiserver_at_once_whether_or_not_it_was_slow_before
 
 #[test]
 fn nodes_leave_an_overloaded_apiserver_in_turn() {
-    let times = times_until_eviction(20, Server::Status(200), [FULL, HALF_FULL, HALF_FULL]);
+    let times = times_until_eviction(20, Server::Status(200), [FULL, BUSY, BUSY]);
     let early = times.iter().filter(|time| is_in_time(time)).count();
     assert!(early <= times.len() / 2, "{times:?}");
     assert!(times.iter().all(Option::is_some), "{times:?}");
@@ -98,6 +101,7 @@ fn without_room_or_figures_clients_stay_and_the_log_says_why_once() {
         ([FULL; 3], StayReason::NoRoom),
         ([Some([480, 1_000, 0]), FULL, FULL], StayReason::NoRoom),
         ([None, FULL, FULL], StayReason::NoRoom),
+        ([FALLEN, FULL, FULL], StayReason::NoRoom),
         ([FULL, None, None], StayReason::NoFigures),
         ([None; 3], StayReason::NoFigures),
     ] {
@@ -128,12 +132,59 @@ fn the_handshakes_of_the_first_nodes_do_not_strand_the_others() {
 }
 
 #[test]
-fn a_slow_apiserver_whose_node_falls_silent_is_starved_unless_it_was_saturated() {
-    for (last, leaves) in [(HALF_FULL, true), (CROWDED, true), (FULL, false)] {
-        let mut node = node_with(1, [last, FULL, FULL]);
+fn a_slow_apiserver_whose_node_falls_silent_is_judged_by_its_last_load() {
+    for (last, leaves) in [(CROWDED, true), (FULL, false)] {
+        let nearly_full = Some([960, 960, 40]);
+        let mut node = node_with(1, [last, nearly_full, nearly_full]);
         node.set(1, LATE);
-        play(&mut node, [None, FULL, FULL], FAILOVER_TIME.as_secs());
+        play(
+            &mut node,
+            [None, nearly_full, nearly_full],
+            FAILOVER_TIME.as_secs(),
+        );
         assert_eq!(has_left(&node, 1), leaves, "{last:?}");
+    }
+}
+
+#[test]
+fn the_load_of_a_starved_apiserver_does_not_fit_because_its_figures_fall() {
+    let nearly_full = Some([950, 950, 50]);
+    let mut node = node_with(1, [BUSY, nearly_full, nearly_full]);
+    node.set(1, LATE);
+    play(&mut node, [FALLEN, nearly_full, nearly_full], 10);
+    node.announce(1, ApiserverState::WithoutEtcd);
+    play(&mut node, [CROWDED, nearly_full, nearly_full], 60);
+    assert_eq!(node.first_eviction(), None);
+}
+
+#[test]
+fn the_headroom_of_an_apiserver_with_two_addresses_counts_once() {
+    let mut node = node_with(1, [CROWDED, None, None]);
+    node.set(1, LATE);
+    node.push_cpu(2, [960, 960, 40]);
+    let mut records = node.engine.inputs.records.clone();
+    records[1].endpoints.push(apiserver(3));
+    node.handle(Event::Records(records));
+    node.run_for(secs(20));
+    assert_eq!(stays(&node), [StayReason::NoRoom]);
+}
+
+#[test]
+fn an_apiserver_that_boots_or_wakes_is_not_slow() {
+    for faults in [
+        &[Server::Hung][..],
+        &[Server::Silent, Server::Refusing, Server::Hung],
+    ] {
+        let mut node = node_with(1, [FULL; 3]);
+        for fault in faults {
+            node.set(1, *fault);
+            play(&mut node, [None, FULL, FULL], 12);
+        }
+        node.set(1, LATE);
+        play(&mut node, [None, FULL, FULL], 2);
+        node.set(1, Server::Status(200));
+        play(&mut node, [FULL; 3], 10);
+        assert_eq!(stays(&node), [], "{faults:?}");
     }
 }
 
@@ -155,7 +206,8 @@ fn evicted_clients_and_pods_go_only_where_they_have_room() {
     for (figures, is_second_flaky) in [
         ([FULL, FULL, IDLE], false),
         ([FULL, FULL, IDLE], true),
-        ([FALLEN, FULL, HALF_FULL], false),
+        ([FULL, BUSY, IDLE], false),
+        ([HALF_FULL, FULL, Some([300, 300, 700])], false),
     ] {
         let mut node = node_with(1, figures);
         node.set(1, LATE);
@@ -191,19 +243,13 @@ fn a_cause_that_follows_its_clients_does_not_return_for_five_minutes() {
 }
 
 #[test]
-fn clients_return_within_five_minutes_if_the_second_fault_is_of_the_other_kind() {
+fn only_the_clients_of_a_saturated_apiserver_wait_five_minutes_to_return() {
     for (first, second, returns) in [
         (FULL, FALLEN, true),
-        (FALLEN, FULL, true),
+        (FALLEN, FALLEN, true),
+        (FALLEN, None, true),
         (FULL, FULL, false),
-        (FALLEN, FALLEN, false),
-        // A node that falls silent counts as a fallen use.
-        (FULL, None, true),
-        (None, FULL, true),
-        (None, None, false),
-        (FALLEN, None, false),
-        // But it may only have been slow.
-        (None, FALLEN, true),
+        (FALLEN, FULL, false),
     ] {
         let mut node = node_with(1, [IDLE; 3]);
         node.servers = [(apiserver(1), LATE), (apiserver(3), Server::Silent)].into();
@@ -230,7 +276,7 @@ fn an_eviction_that_a_pause_has_held_back_refuses_no_later_failover() {
 
 #[test]
 fn nodes_still_take_turns_after_a_pause() {
-    let figures = [FULL, Some([700, 700, 300]), Some([700, 700, 300])];
+    let figures = [FULL, BUSY, BUSY];
     let leaves_at_once = |seed: &u64| {
         let mut node = node_with(*seed, figures);
         node.handle(Event::PausedUntil(node.now + secs(60)));
@@ -242,22 +288,15 @@ fn nodes_still_take_turns_after_a_pause() {
 }
 
 #[test]
-fn the_symptoms_of_an_overload_need_room_for_20_seconds() {
+fn lost_etcd_and_packet_loss_need_no_room_without_a_backlog() {
     for symptom in [Server::WithoutEtcd, Server::Lossy] {
-        for (figures, waits) in [
-            ([FULL; 3], true),
-            ([FULL, IDLE, IDLE], false),
-            ([HALF_FULL, FULL, FULL], false),
-            ([CROWDED; 3], false),
-        ] {
+        for figures in [[FULL; 3], [HALF_FULL, FULL, FULL], [CROWDED; 3]] {
             let mut node = node_with(1, figures);
             node.set(1, symptom);
             if symptom == Server::WithoutEtcd {
                 node.announce(1, ApiserverState::WithoutEtcd);
             }
             play(&mut node, figures, FAILOVER_TIME.as_secs());
-            assert_eq!(has_left(&node, 1), !waits, "{symptom:?} {figures:?}");
-            play(&mut node, figures, 16);
             assert!(has_left(&node, 1), "{symptom:?} {figures:?}");
         }
     }
@@ -347,6 +386,7 @@ fn a_backlog_explains_its_symptoms_for_as_long_as_it_lasts() {
     for state in [ApiserverState::WithoutEtcd, ApiserverState::NoAnswer] {
         let mut node = node_with(1, [FULL; 3]);
         node.set(1, LATE);
+        play(&mut node, [FULL; 3], SYMPTOM_SECONDS);
         node.announce(1, state);
         let delayed = Server::Slow(Duration::from_millis(300));
         for server in [LATE, Server::Hung, delayed, LATE] {
@@ -364,6 +404,7 @@ fn a_single_retransmission_does_not_end_the_excuse_of_a_backlog() {
     for (retransmissions, leaves) in [(1, false), (2, true)] {
         let mut node = node_with(1, [FULL; 3]);
         node.set(1, LATE);
+        play(&mut node, [FULL; 3], SYMPTOM_SECONDS);
         node.announce(1, ApiserverState::WithoutEtcd);
         play(&mut node, [FULL; 3], 40);
         for _ in 0..retransmissions {
@@ -430,8 +471,9 @@ fn a_short_lull_of_an_overloaded_apiserver_evicts_nobody_into_full_ones() {
     ] {
         let mut node = node_with(1, [FULL; 3]);
         node.set(1, server);
+        play(&mut node, [FULL; 3], SYMPTOM_SECONDS);
         node.announce(1, state);
-        play(&mut node, [FULL; 3], 12);
+        play(&mut node, [FULL; 3], 12 - SYMPTOM_SECONDS);
         play(&mut node, [Some([800, 980, 200]), FULL, FULL], 3);
         assert_eq!(node.first_eviction(), None, "{state:?}");
     }

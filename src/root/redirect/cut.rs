@@ -1,26 +1,48 @@
-//! Drops what this node's own programs send to some addresses, for `prismesh drill`. `nft list table ip
-//! prismesh-drill` shows the rule.
+//! Drops this node's traffic with some addresses, for `prismesh drill`. `nft list table ip prismesh-drill`
+//! shows the rules.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::nftables::HeaderSide::Destination;
+use super::nftables::HeaderSide::{Destination, Source};
 use super::nftables::{Field, Hook, SetKey, Table};
-use super::rules::{BEFORE_FIREWALL, tcp, unless_held};
+use super::rules::{BEFORE_FIREWALL, FIRST, tcp, unless_held};
+use crate::world::real::sock_diag::Socket;
 
 const CUT: &str = "cut";
+/// The local addresses of one user's connections, because a packet that arrives has no user yet.
+const CLIENTS: &str = "clients";
 const NO_RULES: &str =
     "cannot change the nftables rules; with the chart, use the container root-service";
+
+/// Whose traffic is dropped.
+#[derive(Clone, Copy)]
+pub(crate) enum Scope {
+    /// What the programs in the node's network send, unless it is redirected.
+    Node,
+    /// Both directions of this user's connections.
+    User(u32),
+    /// Both directions of all connections, also those that the node forwards.
+    NodeAndPods,
+}
 
 /// A guard that blocks traffic to these addresses while it exists. If the process is killed, a
 /// timeout in the kernel unblocks them.
 pub(crate) struct Cut(Vec<SocketAddr>);
 
 impl Cut {
-    pub(crate) fn begin(addresses: &[SocketAddr], duration: Duration) -> Result<Cut> {
-        ensure!(count_cut(addresses)? == 0, "another drill is running");
+    pub(crate) fn begin(addresses: &[SocketAddr], scope: Scope, duration: Duration) -> Result<Cut> {
+        for family in [IpAddr::from([0; 4]), IpAddr::from([0; 16])] {
+            let table = empty(family);
+            ensure!(
+                table.is_empty(CUT).context(NO_RULES)?,
+                "another drill is running"
+            );
+            // A killed drill leaves its table.
+            table.apply().context(NO_RULES)?;
+        }
         let cut = Cut(addresses.to_vec());
         for is_ipv4 in [true, false] {
             let mut own = addresses.to_vec();
@@ -28,21 +50,27 @@ impl Cut {
             let Some(any) = own.first() else {
                 continue;
             };
-            let mut table = empty(any.ip());
-            table.set(CUT, SetKey::Socket, duration);
-            // This chain runs after DNAT, so it does not drop packets that are redirected to the
-            // agent.
-            table.chain("output", ("filter", Hook::Output, BEFORE_FIREWALL));
-            let rule = tcp(&table).found_in(Field::Socket(Destination), CUT);
-            let rule = unless_held(rule, *any).drop();
-            table.add("output", "the load balancer does not answer", &rule);
+            let table = table(*any, scope, duration);
             table.overwrite(CUT, &own).context(NO_RULES)?;
+            if let Scope::User(user) = scope {
+                let sockets = Socket::all(&[], &own)?
+                    .into_iter()
+                    .filter(|socket| socket.user == user);
+                let clients: Vec<_> = sockets.map(|socket| socket.local).collect();
+                table.fill(CLIENTS, &clients).context(NO_RULES)?;
+            }
         }
         Ok(cut)
     }
 
     pub(crate) fn is_in_force(&self) -> Result<bool> {
-        Ok(count_cut(&self.0)? == self.0.len())
+        let mut is_in_force = true;
+        for address in &self.0 {
+            is_in_force &= empty(address.ip())
+                .contains(CUT, *address)
+                .context(NO_RULES)?;
+        }
+        Ok(is_in_force)
     }
 }
 
@@ -61,11 +89,29 @@ pub(super) fn empty(family: IpAddr) -> Table {
     Table::named("prismesh-drill", family)
 }
 
-fn count_cut(addresses: &[SocketAddr]) -> Result<usize> {
-    let mut count = 0;
-    for address in addresses {
-        let is_cut = empty(address.ip()).contains(CUT, *address);
-        count += usize::from(is_cut.context(NO_RULES)?);
+/// `any` is one of the addresses to cut.
+fn table(any: SocketAddr, scope: Scope, duration: Duration) -> Table {
+    let mut table = empty(any.ip());
+    table.set(CUT, SetKey::Socket, duration);
+    table.set(CLIENTS, SetKey::Socket, duration);
+    let sent = tcp(&table).found_in(Field::Socket(Destination), CUT);
+    // Otherwise the events of a watch would still arrive, and its connection would look alive.
+    let received = tcp(&table).found_in(Field::Socket(Source), CUT);
+    let (hook, sent, received) = match scope {
+        Scope::Node => (Hook::Output, unless_held(sent, any), None),
+        Scope::User(user) => (
+            Hook::Output,
+            sent.is(Field::User, &user.to_ne_bytes()),
+            Some(received.found_in(Field::Socket(Destination), CLIENTS)),
+        ),
+        Scope::NodeAndPods => (Hook::Postrouting, sent, Some(received)),
+    };
+    // This chain runs after DNAT, so it does not drop packets that are redirected to the agent.
+    table.chain("output", ("filter", hook, BEFORE_FIREWALL));
+    table.add("output", "the server gets nothing", &sent.drop());
+    if let Some(received) = received {
+        table.chain("input", ("filter", Hook::Prerouting, FIRST));
+        table.add("input", "the server sends nothing", &received.drop());
     }
-    Ok(count)
+    table
 }

@@ -12,7 +12,7 @@ use anyhow::{Context as _, Result, ensure};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
-pub(crate) use self::cut::Cut;
+pub(crate) use self::cut::{Cut, Scope};
 use self::nftables::{Snapshot, Table};
 pub(crate) use self::sweeper::Sweeper;
 use crate::config::redirect::Redirect;

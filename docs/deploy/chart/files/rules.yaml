@@ -112,3 +112,17 @@ groups:
         annotations:
           summary: An apiserver is slow, and its clients have nowhere better to go
           description: "Add CPU, or find the heavy client. The agents' log says why the clients stay."
+      - alert: PrismeshFailoverHeadroom
+        expr: max by (cluster, job) (prismesh_failover_headroom_cores) < 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: If one apiserver fails, the others have too little CPU for its clients
+          description: "Add CPU. `prismesh status --cluster` names the apiserver and the missing cores."
+      - alert: PrismeshResetsHeld
+        expr: max by (cluster, job, instance) (prismesh_evictions_held) == 1
+        for: 24h
+        labels: {severity: warning}
+        annotations:
+          summary: The node has held back resets for a day, so its controllers lose their leases if an apiserver hangs
+          description: "Remove `evict: false` there, or run `prismesh resume` on a control-plane node."

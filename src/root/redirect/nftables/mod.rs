@@ -20,6 +20,7 @@ mod uapi;
 #[derive(Clone, Copy)]
 #[repr(u32)]
 pub(crate) enum Hook {
+    Prerouting = NF_INET_PRE_ROUTING,
     Output = NF_INET_LOCAL_OUT,
     Postrouting = NF_INET_POST_ROUTING,
 }
@@ -137,6 +138,10 @@ impl Table {
     pub(super) fn elements(&self, set: &str) -> io::Result<Vec<IpAddr>> {
         let elements = self.read_elements(set)?;
         Ok(elements.iter().filter_map(|key| netlink::ip(key)).collect())
+    }
+
+    pub(super) fn is_empty(&self, set: &str) -> io::Result<bool> {
+        Ok(self.read_elements(set)?.is_empty())
     }
 
     pub(crate) fn contains(&self, set: &str, socket: SocketAddr) -> io::Result<bool> {

@@ -2,6 +2,7 @@
 //! attribute constants.
 
 // linux/netfilter.h
+pub(super) const NF_INET_PRE_ROUTING: u32 = 0;
 pub(super) const NF_INET_LOCAL_OUT: u32 = 3;
 pub(super) const NF_INET_POST_ROUTING: u32 = 4;
 pub(super) const NFPROTO_UNSPEC: u8 = 0;

@@ -1,4 +1,4 @@
-//! Reads the CPU quotas of a process's cgroup and of its ancestors, in cgroup v1 and v2.
+//! Reads the CPU quotas and weights of a process's cgroup and of its ancestors, in cgroup v1 and v2.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -9,6 +9,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use procfs::ProcessCGroup;
 use procfs::process::{MountInfo, Process};
+
+use super::weights::{Group, Groups};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Quota {
@@ -21,7 +23,9 @@ pub(super) struct Quota {
 #[derive(Default)]
 pub(super) struct Cgroups {
     name: String,
-    directories: Vec<PathBuf>,
+    is_v2: bool,
+    /// The process's own cgroup is first.
+    pub(super) directories: Vec<PathBuf>,
 }
 
 impl Cgroups {
@@ -50,6 +54,7 @@ impl Cgroups {
             let longest = chains.max_by_key(Vec::len);
             self.directories = longest.context("no mount shows the apiserver's cgroup")?;
             self.name.clone_from(&cgroup.pathname);
+            self.is_v2 = is_v2;
         }
 
         let mut quotas = BTreeMap::new();
@@ -63,6 +68,30 @@ impl Cgroups {
             quotas.extend(quota.map(|quota| (directory.clone(), quota)));
         }
         Ok(quotas)
+    }
+
+    /// The cgroups that [`Cgroups::quotas`] has found, with their siblings. Cgroups come and go, and one
+    /// that is left out keeps its CPU.
+    pub(super) fn groups(&self) -> Groups {
+        let parents = self.directories.iter().skip(1);
+        let entries = parents.flat_map(fs::read_dir).flatten().flatten();
+        let children = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+        let group = |directory: PathBuf| {
+            let (weight, used) = match self.is_v2 {
+                true => (read(&directory, "cpu.weight"), used_v2(&directory)),
+                false => (read(&directory, "cpu.shares"), used_v1(&directory)),
+            };
+            // With `cpu.idle`, the weight is 0.
+            let weight = weight.ok()??.parse::<u32>().ok()?.max(1);
+            Some((
+                directory,
+                Group {
+                    weight,
+                    used: used.ok()??,
+                },
+            ))
+        };
+        children.filter_map(|entry| group(entry.path())).collect()
     }
 }
 
@@ -105,14 +134,18 @@ fn read_v2(directory: &Path) -> Result<Option<Quota>> {
     let Some((quota, period)) = max.split_once(' ').filter(|(quota, _)| *quota != "max") else {
         return Ok(None);
     };
+    Ok(Some(Quota {
+        cores: cores(quota, period)?,
+        used: used_v2(directory)?,
+    }))
+}
+
+fn used_v2(directory: &Path) -> Result<Option<Duration>> {
     let stat = read(directory, "cpu.stat")?.unwrap_or_default();
     let used = stat
         .lines()
         .find_map(|line| line.strip_prefix("usage_usec "));
-    Ok(Some(Quota {
-        cores: cores(quota, period)?,
-        used: used.map(str::parse).transpose()?.map(Duration::from_micros),
-    }))
+    Ok(used.map(str::parse).transpose()?.map(Duration::from_micros))
 }
 
 /// See Linux's Documentation/scheduler/sched-bwc.rst.
@@ -121,14 +154,18 @@ fn read_v1(directory: &Path) -> Result<Option<Quota>> {
         return Ok(None);
     };
     let period = read(directory, "cpu.cfs_period_us")?.unwrap_or_default();
-    let used = read(directory, "cpuacct.usage")?;
     Ok(Some(Quota {
         cores: cores(&quota, &period)?,
-        used: used
-            .map(|text| text.parse())
-            .transpose()?
-            .map(Duration::from_nanos),
+        used: used_v1(directory)?,
     }))
+}
+
+fn used_v1(directory: &Path) -> Result<Option<Duration>> {
+    let used = read(directory, "cpuacct.usage")?;
+    Ok(used
+        .map(|text| text.parse())
+        .transpose()?
+        .map(Duration::from_nanos))
 }
 
 fn cores(quota: &str, period: &str) -> Result<f64> {

@@ -4,27 +4,31 @@
 //! It needs no capability, because the files that it reads are open to all users.
 
 mod cgroup;
+mod cpus;
 mod process;
+mod weights;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use procfs::{CurrentSI as _, KernelStats, ticks_per_second};
 use tokio::time::{Instant, sleep_until};
 use tracing::info;
 
 use self::cgroup::{Cgroups, Quota};
+use self::cpus::Cpus;
 use self::process::Apiserver;
+use self::weights::Groups;
 use super::thread::on_own_thread;
 use super::wall::TICKS;
 use crate::engine::event::{CPU_SAMPLE_INTERVAL, CpuSample};
 
 /// A search reads all processes, so the pause after a failed one doubles up to this time.
 const MAX_SEARCH_PAUSE: Duration = Duration::from_secs(16);
-const ONLINE_CPUS: &str = "/sys/devices/system/cpu/online";
+const CPUS: &str = "/sys/devices/system/cpu";
 
 /// Passes a sample of the apiserver that listens at `address` to `report` each second. `proc` is a
 /// mount of procfs that shows the node's processes.
@@ -68,8 +72,7 @@ pub(crate) async fn sample_apiserver(
 struct Sampler {
     apiserver: Apiserver,
     cgroups: Cgroups,
-    /// The numbers of the CPUs in `/proc/stat`, which leaves out those that are offline.
-    online: Vec<u32>,
+    cpus: Cpus,
     last: Counters,
 }
 
@@ -77,58 +80,94 @@ struct Sampler {
 struct Counters {
     at: Instant,
     used: Duration,
-    /// The idle time of each CPU that the apiserver may use.
+    /// The idle time of each CPU.
     idle: BTreeMap<u32, Duration>,
+    /// The CPUs on which the apiserver runs.
+    usable: Vec<u32>,
     quotas: BTreeMap<PathBuf, Quota>,
+    /// Empty while the machine is mostly idle.
+    groups: Groups,
 }
 
 impl Sampler {
     fn find(proc: &Path, address: SocketAddr) -> Result<Sampler> {
         let (apiserver, mut cgroups) = (Apiserver::find(proc, address)?, Cgroups::default());
-        let online = std::fs::read_to_string(ONLINE_CPUS).context(ONLINE_CPUS)?;
-        let online = parse_cpus(&online).context(ONLINE_CPUS)?;
+        let cpus = Cpus::read(CPUS.as_ref())?;
         Ok(Sampler {
-            last: Counters::read(&apiserver, &mut cgroups, &online)?,
+            last: Counters::read(&apiserver, &mut cgroups, &cpus)?,
             apiserver,
             cgroups,
-            online,
+            cpus,
         })
     }
 
     fn sample(&mut self) -> Result<CpuSample> {
         ensure!(self.apiserver.still_listens(), "the listener has changed");
-        let now = Counters::read(&self.apiserver, &mut self.cgroups, &self.online)?;
-        let sample = now.since(&self.last);
+        let mut now = Counters::read(&self.apiserver, &mut self.cgroups, &self.cpus)?;
+        // The weights cost two files for each neighbour, and add little to much idle time.
+        let (idle, total) = now.idle_and_total(&self.last);
+        if idle < total * 3 / 4 {
+            now.groups = self.cgroups.groups();
+        }
+        let sample = now.since(&self.last, &self.cpus, &self.cgroups.directories);
         self.last = now;
         Ok(sample)
     }
 }
 
 impl Counters {
-    fn read(apiserver: &Apiserver, cgroups: &mut Cgroups, online: &[u32]) -> Result<Counters> {
+    fn read(apiserver: &Apiserver, cgroups: &mut Cgroups, cpus: &Cpus) -> Result<Counters> {
         let process = &apiserver.process;
-        let (stat, cpus) = (process.stat()?, KernelStats::current()?.cpu_time);
+        let (stat, times) = (process.stat()?, KernelStats::current()?.cpu_time);
         ensure!(
-            cpus.len() == online.len(),
-            "/proc/stat and {ONLINE_CPUS} disagree"
+            times.len() == cpus.online.len(),
+            "/proc/stat and {CPUS} disagree"
         );
         let allowed = process.status()?.cpus_allowed_list.unwrap_or_default();
-        let is_allowed = |cpu: &u32| allowed.iter().any(|(from, to)| (from..=to).contains(&cpu));
-        let idle = online.iter().zip(cpus).filter(|(cpu, _)| is_allowed(cpu));
+        let idle = times
+            .iter()
+            .map(|time| of_ticks(time.idle + time.iowait.unwrap_or(0)));
         Ok(Counters {
             at: Instant::now(),
             used: of_ticks(stat.utime + stat.stime),
-            idle: idle
-                .map(|(cpu, time)| (*cpu, of_ticks(time.idle + time.iowait.unwrap_or(0))))
-                .collect(),
+            idle: cpus.online.iter().copied().zip(idle).collect(),
+            usable: cpus.usable(|cpu| {
+                allowed
+                    .iter()
+                    .any(|(from, to)| (*from..=*to).contains(&cpu))
+            }),
             quotas: cgroups.quotas(process)?,
+            groups: Groups::new(),
         })
     }
 
-    fn since(&self, before: &Counters) -> CpuSample {
+    fn idle_since(&self, before: &Counters, cpu: u32) -> Duration {
+        self.idle[&cpu].saturating_sub(before.idle[&cpu])
+    }
+
+    /// The idle time of the apiserver's CPUs, and all their time.
+    fn idle_and_total(&self, before: &Counters) -> (Duration, Duration) {
+        let idle = self.usable.iter().map(|cpu| self.idle_since(before, *cpu));
+        (
+            idle.sum(),
+            (self.at - before.at).mul_f64(self.usable.len() as f64),
+        )
+    }
+
+    /// `chain` has the directories of the apiserver's cgroup and its ancestors.
+    fn since(&self, before: &Counters, cpus: &Cpus, chain: &[PathBuf]) -> CpuSample {
         let (period, used) = (self.at - before.at, self.used.saturating_sub(before.used));
-        let idle = self.idle.iter();
-        let idle = idle.filter_map(|(cpu, time)| time.checked_sub(*before.idle.get(cpu)?));
+        let (idle, total) = self.idle_and_total(before);
+        let worth = |time: &dyn Fn(u32) -> Duration| {
+            let times = cpus.online.iter().map(|cpu| (*cpu, time(*cpu)));
+            cpus.worth(&self.usable, &times.collect(), period)
+        };
+        // What the apiserver takes from others, it gets on busy cores.
+        let speed = worth(&|_| period).div_duration_f64(total.max(Duration::from_nanos(1)));
+        let groups = weights::between(&before.groups, &self.groups);
+        let displaceable = weights::displaceable(chain, &groups, idle, total).mul_f64(speed);
+        let available = worth(&|cpu| self.idle_since(before, cpu)) + displaceable;
+
         let left_by_quotas = self.quotas.iter().map(|(cgroup, quota)| {
             // The cgroup's other processes draw on the same quota.
             let earlier = before.quotas.get(cgroup).and_then(|quota| quota.used);
@@ -136,28 +175,21 @@ impl Counters {
             let by_all = by_all.map_or(used, |(now, earlier)| now.saturating_sub(earlier));
             period.mul_f64(quota.cores).saturating_sub(used.max(by_all))
         });
-        let quotas = self.quotas.values().map(|quota| quota.cores);
+        let quotas = self
+            .quotas
+            .values()
+            .map(|quota| period.mul_f64(quota.cores));
         CpuSample {
-            limit: period.mul_f64(quotas.fold(self.idle.len() as f64, f64::min)),
+            limit: quotas.fold(total, Duration::min),
             period,
             used,
-            spare: left_by_quotas.fold(idle.sum(), Duration::min),
+            spare: left_by_quotas.fold(available, Duration::min),
         }
     }
 }
 
 fn of_ticks(ticks: u64) -> Duration {
     Duration::from_millis(ticks.saturating_mul(1_000) / ticks_per_second())
-}
-
-/// Parses the list format of cpuset(7), as in `0-3,8`.
-fn parse_cpus(list: &str) -> Result<Vec<u32>> {
-    let mut cpus = Vec::new();
-    for range in list.trim().split(',') {
-        let (first, last) = range.split_once('-').unwrap_or((range, range));
-        cpus.extend(first.parse::<u32>()?..=last.parse()?);
-    }
-    Ok(cpus)
 }
 
 #[cfg(test)]
@@ -179,7 +211,13 @@ mod tests {
         Counters {
             at,
             used: ms(used),
-            idle: idle.iter().map(|(cpu, time)| (*cpu, ms(*time))).collect(),
+            idle: [(0, 100), (1, 100)]
+                .iter()
+                .chain(idle)
+                .map(|(cpu, time)| (*cpu, ms(*time)))
+                .collect(),
+            usable: idle.iter().map(|(cpu, _)| *cpu).collect(),
+            groups: Groups::new(),
             quotas: quotas.iter().enumerate().map(quota).collect(),
         }
     }
@@ -190,8 +228,7 @@ mod tests {
         let before = counters(start, 100, &[(0, 100), (1, 100)], &[(9.0, Some(100)); 2]);
         for (idle, quotas, spare, limit) in [
             (&[(0, 600), (1, 1_000)][..], &[][..], 1_400, 2_000),
-            // The cpuset has changed, and the idle time of its new CPU counts from the boot.
-            (&[(1, 1_000), (2, 90_000)], &[], 900, 2_000),
+            (&[(1, 1_000)], &[], 900, 1_000),
             (&[(0, 600), (1, 1_000)], &[(0.5, None)], 200, 500),
             (&[(0, 600), (1, 1_000)], &[(4.0, None)], 1_400, 2_000),
             (&[(0, 600)], &[(0.25, Some(400))], 0, 250),
@@ -203,14 +240,9 @@ mod tests {
             ),
         ] {
             let now = counters(start + Duration::from_secs(1), 400, idle, quotas);
-            let sample = now.since(&before);
+            let sample = now.since(&before, &cpus::tests::machine("0-1", "", &["0", "1"]), &[]);
             let found = [sample.used, sample.spare, sample.limit].map(|time| time.as_millis());
             assert_eq!(found, [300, spare, limit], "{idle:?} {quotas:?}");
         }
-    }
-
-    #[test]
-    fn offline_cpus_leave_gaps() {
-        assert_eq!(parse_cpus("0-2,8,16-17\n").unwrap(), [0, 1, 2, 8, 16, 17]);
     }
 }
