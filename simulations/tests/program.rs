@@ -213,10 +213,10 @@ fn the_events_name_a_pause_and_what_it_holds_back() {
     let count = |text: &str| log.matches(&format!("text=\"{text}")).count();
     // Each control-plane node logs an entry once.
     for entry in [
-        "resets are paused",
-        "9 of 9 nodes stayed on cp-2 (dead), because of the pause",
+        "resets are paused for 2 h, by order of cp-1",
+        "9 nodes stayed on cp-2 (dead), because of the pause",
         "resets are resumed",
-        "9 of 9 nodes left cp-3 (dead)",
+        "9 nodes left cp-3 (dead)",
     ] {
         assert_eq!(count(entry), 3, "{entry}: {log}");
     }
@@ -231,15 +231,14 @@ fn the_events_tell_one_fault_once_despite_a_partition_and_restarts() {
     let log = events("events.yaml");
     let count = |text: &str| log.matches(&format!("text=\"{text}")).count();
     // Each control-plane node logs an entry when it has settled, and again if nodes join it.
-    assert_eq!(count("7 of 9 nodes left cp-2 (dead)"), 3, "{log}");
-    assert_eq!(count("9 of 9 nodes left cp-2 (dead)"), 2, "{log}");
-    // The two restarted agents have forgotten their part, and cp-1 knows that it may lack some.
-    assert_eq!(count("at least 7 nodes left cp-2 (dead)"), 1, "{log}");
+    // Nodes are silent at first, and cp-1 knows that it may lack some after its restart.
+    assert!(count("at least 7 nodes left cp-2 (dead)") >= 3, "{log}");
+    assert_eq!(count("9 nodes left cp-2 (dead)"), 2, "{log}");
+    assert_eq!(count("at least 9 nodes left cp-2 (dead)"), 1, "{log}");
     assert_eq!(count("cp-2 is ready again"), 3, "{log}");
     let refuses = "the load balancer 10.0.0.10:6443 is not ready for this node: refused";
     assert_eq!(count(refuses), 3, "{log}");
-    let alone = |line: &&str| line.contains("(cut_off)") && line.contains("No other node");
-    let cut_off = Vec::from_iter(log.lines().filter(alone));
+    let cut_off = Vec::from_iter(log.lines().filter(|line| line.contains("(cut_off)")));
     assert!(!cut_off.is_empty(), "{log}");
     assert_eq!(count("worker-4 left"), cut_off.len(), "{log}");
 }

@@ -41,8 +41,18 @@ impl ClusterView {
     /// Sets the summary line. `apiservers` and `nodes` are totals, including those that are down.
     pub(crate) fn summarise(&mut self, apiservers: usize, nodes: usize) {
         let (ready, live) = (self.ready_apiservers(), self.live_nodes);
-        self.summary =
-            format!("{ready} of {apiservers} apiservers ready, {live} of {nodes} nodes live");
+        let is_used = |(place, apiserver): &(usize, &Apiserver)| {
+            let mut opinions = self.opinions.iter();
+            !apiserver.load_balancer
+                && opinions.any(|opinion| opinion.states[*place] == Some(HealthState::Ready))
+        };
+        let others = match self.apiservers.iter().enumerate().filter(is_used).count() {
+            used @ 1.. if ready == 0 => format!(" here ({used} elsewhere)"),
+            _ => String::new(),
+        };
+        self.summary = format!(
+            "{ready} of {apiservers} apiservers ready{others}, {live} of {nodes} nodes live"
+        );
     }
 
     fn ready_apiservers(&self) -> usize {

@@ -35,14 +35,15 @@ pub(crate) struct ClusterEvent {
 impl ClusterEvent {
     /// `wall` is the time of day.
     pub(crate) fn of(entry: &Entry, wall: SystemTime) -> ClusterEvent {
-        let (age, [connections, in_pods]) = (Instant::now() - entry.began, entry.counts());
+        let (age, totals) = (Instant::now() - entry.began, entry.totals());
         let began = wall
             .checked_sub(age)
             .and_then(|at| Timestamp::try_from(at).ok());
-        let mut nodes = Nodes::default();
-        entry
-            .nodes()
-            .for_each(|name| nodes.add(name, entry.is_reported()));
+        let mut nodes = Nodes {
+            count: totals.nodes,
+            names: entry.nodes().map(str::to_owned).collect(),
+            reported: totals.reported,
+        };
         nodes.names.sort_unstable();
         ClusterEvent {
             time: format!("{:.0}", began.unwrap_or_default()),
@@ -54,8 +55,8 @@ impl ClusterEvent {
             reason: entry.reason().map(str::to_owned),
             text: entry.to_string(),
             nodes,
-            connections,
-            in_pods,
+            connections: totals.connections,
+            in_pods: totals.in_pods,
         }
     }
 

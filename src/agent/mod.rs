@@ -27,7 +27,7 @@ use crate::config::{Config, HostPort};
 use crate::engine::event::{CpuSample, LocalHealth, PodOrders, Role};
 use crate::engine::{Endpoint, Engine, EngineSettings, Event, Routing};
 use crate::gossip::crypto::Keyring;
-use crate::gossip::{ActionKind, Pause};
+use crate::gossip::{ActionKind, Gossip, Pause};
 use crate::names::Names;
 use crate::proxy::handover::Handover;
 use crate::proxy::{DRAIN_TIMEOUT, Proxy};
@@ -48,6 +48,7 @@ use self::driver::policy_engine::PolicyEngine;
 use self::reporting::backend::role;
 use self::reporting::counters::Counters;
 use self::shared::{BoundAddresses, Conditions, SharedState};
+use self::state::events::EventFile;
 use self::state::files;
 use self::state::learnt::{self, Learnt, Proof};
 use self::state::retrying_store::RetryingStore;
@@ -60,6 +61,8 @@ const QUEUE_CAPACITY: usize = 1024;
 /// 6 s to report lost etcd. The rest is for an etcd that is signalled later, or is slow to stop.
 const LINGER_TIME: Duration = Duration::from_secs(10);
 const LINGER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// A stopping agent waits no longer for its disk, because the redirect expires two seconds after a restart began.
+const LAST_SAVE_TIME: Duration = Duration::from_millis(250);
 
 /// A running agent.
 ///
@@ -72,6 +75,7 @@ pub struct Agent {
     admin_task: OnceLock<AbortOnDropHandle<()>>,
     pod_orders: watch::Receiver<PodOrders>,
     names: Names,
+    event_file: Arc<EventFile>,
     _tasks: Vec<AbortOnDropHandle<()>>,
 }
 
@@ -138,7 +142,8 @@ impl Agent {
         let (gossip, counters) = (Arc::new(OnceLock::new()), Arc::new(Counters::default()));
         let timeline = Arc::new(Mutex::default());
         let (learnt, learnt_task) = start_learnt(&config, world, commands.clone());
-        let mut tasks = Vec::from_iter(learnt_task.into_iter().chain(pause_task));
+        let (event_file, event_task) = start_events(&config, world, gossip.clone());
+        let mut tasks = Vec::from_iter([learnt_task, pause_task, event_task].into_iter().flatten());
         let config = Arc::new(config);
         let mut driver = Driver {
             engine: wrap_engine(Engine::new(engine_settings(&config, world))),
@@ -194,6 +199,7 @@ impl Agent {
             admin_task: OnceLock::new(),
             pod_orders,
             names,
+            event_file,
             _tasks: tasks,
         };
         if let Some(listener) = sockets.admin {
@@ -312,11 +318,9 @@ impl Agent {
             self.shared.record(ActionKind::Stopped, open);
         }
         let leave = async {
-            if let Some(gossip) = self.shared.gossip.get() {
-                tokio::select! {
-                    () = gossip.leave() => {}
-                    () = force.cancelled() => {}
-                }
+            tokio::select! {
+                () = self.leave_gossip() => {}
+                () = force.cancelled() => {}
             }
         };
         tokio::join!(self.shared.proxy.stop(DRAIN_TIMEOUT, force.clone()), leave);
@@ -325,14 +329,19 @@ impl Agent {
     /// Stops the agent, and returns its open connections for the next agent's [`Agent::take_over`].
     pub async fn hand_over(self) -> Handover {
         // Do the slow steps first, so that the connections are paused only briefly.
-        if let Some(gossip) = self.shared.gossip.get() {
-            gossip.leave().await;
-        }
+        self.leave_gossip().await;
         let histories = self.shared.ask_in_time(Command::ListHistories).await;
         Handover {
             histories: histories.unwrap_or_default(),
             connections: self.shared.proxy.pause().await,
             lost: 0,
+        }
+    }
+
+    async fn leave_gossip(&self) {
+        if let Some(gossip) = self.shared.gossip.get() {
+            gossip.leave().await;
+            let _ = timeout(LAST_SAVE_TIME, self.event_file.save(gossip)).await;
         }
     }
 
@@ -404,6 +413,20 @@ fn start_pause(
         AbortOnDropHandle::new(tokio::spawn(task))
     });
     (pause, task)
+}
+
+/// Spawns the task that loads and saves the events, on a control-plane node with gossip.
+fn start_events(
+    config: &Config,
+    world: &World,
+    gossip: Arc<OnceLock<Gossip>>,
+) -> (Arc<EventFile>, Option<AbortOnDropHandle<()>>) {
+    let file = Arc::new(EventFile::new(world, config));
+    let task = (config.gossip.is_some() && config.is_control_plane()).then(|| {
+        let file = file.clone();
+        AbortOnDropHandle::new(tokio::spawn(async move { file.follow(&gossip).await }))
+    });
+    (file, task)
 }
 
 fn addresses(

@@ -18,7 +18,7 @@ use crate::admin::status::RedirectStatus;
 use crate::admin::{self, Unavailable};
 use crate::config::{Config, Listen};
 use crate::engine::event::CpuSample;
-use crate::engine::{Event, Moment, Routing};
+use crate::engine::{Endpoint, Event, Moment, Routing};
 use crate::gossip::{ActionKind, Gossip, Pause};
 use crate::names::Unresolved;
 use crate::protection::headroom::Shortage;
@@ -167,8 +167,11 @@ impl SharedState {
             let peers = survey.peers.iter();
             peers.map(|peer| peer.record.pause.generation).max()
         });
-        self.pause
-            .send_modify(|pause| pause.give(Instant::now(), reported.unwrap_or(0), seconds));
+        let own = Endpoint::from(self.config.load().apiservers[0]).tag();
+        self.pause.send_modify(|pause| {
+            pause.give(Instant::now(), reported.unwrap_or(0), seconds);
+            pause.giver = own.0;
+        });
         Ok(self.pause.borrow().order(Instant::now()).generation)
     }
 

@@ -55,6 +55,9 @@ pub struct Explanation {
     pub cpu: Option<Cores>,
     /// Whether the apiserver is slow, and its clients have nowhere better to go.
     pub clients_stay: bool,
+    /// Whether many recent pings were late or lost.
+    #[serde(skip)]
+    pub is_slow: bool,
     /// The same for all addresses of one apiserver.
     #[serde(skip)]
     pub apiserver: Option<Endpoint>,
@@ -98,6 +101,7 @@ impl Explanation {
             unready_s: 0,
             cpu: Some(Cores::from(Cpu::default())),
             clients_stay: false,
+            is_slow: false,
             apiserver: None,
         }
     }
@@ -154,6 +158,7 @@ impl Explanation {
             unready_s: monitor.tracker.unready_time(now).as_secs(),
             cpu: assessment.strain.cpu.map(Cores::from),
             clients_stay: monitor.has_stranded_clients,
+            is_slow: assessment.pings.is_slow(),
             apiserver: Some(assessment.apiserver()),
         }
     }

@@ -4,6 +4,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::engine::Endpoint;
@@ -19,6 +20,8 @@ pub(super) const LONGEST_ACTION: Duration = Duration::from_mins(5);
 
 label_values! {
     /// The order is part of the format of gossip, so add only at the end.
+    #[derive(Serialize, Deserialize)]
+    #[serde(rename_all = "snake_case")]
     pub enum ActionKind {
         Evicted = "evicted",
         /// An eviction that `evict: false` has prevented.
@@ -29,6 +32,7 @@ label_values! {
         Rebalanced = "rebalanced",
         /// The agent has connected clients to the load balancer.
         FellBack = "fell_back",
+        /// Heartbeats were sent, and have not arrived.
         RedirectExpired = "redirect_expired",
         ResetBypassing = "reset_bypassing",
         ResetLost = "reset_lost",
@@ -38,11 +42,19 @@ label_values! {
         EvictionsOn = "evictions_on",
         /// The agent has stopped with open connections, and without a successor.
         Stopped = "stopped",
+        /// The agent has ended the redirect on purpose, for one of these two reasons.
+        NoApiserver = "no_apiserver",
+        NoCapacity = "no_capacity",
+        /// The redirect has expired while the agent did not run.
+        Stalled = "stalled",
+        /// No node reports these two. A journal notes them for another node.
+        Silent = "silent",
+        Returned = "returned",
     }
 }
 
 /// Actions with the same subject, and without a long gap, belong to one fault.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Subject {
     pub kind: ActionKind,
     pub endpoint: Option<Endpoint>,

@@ -80,7 +80,7 @@ pub struct Record {
     /// [`None`] if the node cannot measure its apiserver.
     pub cpu: Option<Cpu>,
 
-    // All nodes set the following fields. In a report, they are zero in a cluster where nothing has happened.
+    // All nodes set the following fields. In a report, they are zero in a fully protected cluster where nothing has happened.
     /// The node has the setting `evict: false`.
     pub holds_evictions: bool,
     /// A report has only the generation, by which the node confirms the order.
@@ -90,6 +90,13 @@ pub struct Record {
     pub actions: Vec<Action>,
     /// Only in an update: the age in `pause` rests on a wall clock.
     pub is_pause_estimate: bool,
+    /// Only in an update: the tag of the first apiserver address of the node that has given the order in
+    /// `pause`; 0 if that is unknown.
+    pub pause_giver: u32,
+    /// The node has a root service, and does not protect its pods.
+    pub lacks_pods: bool,
+    /// The node's control-plane components do not use its agent.
+    pub lacks_control_plane: bool,
 }
 
 /// What each node sends to each control-plane node every few seconds.

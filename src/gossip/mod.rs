@@ -58,7 +58,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 pub(crate) use self::actions::{ActionKind, RETENTION, Subject};
 pub(crate) use self::crypto::Keyring;
-pub(crate) use self::journal::{Entry, Sight};
+pub(crate) use self::journal::{Entry, SavedEntry, Sight};
 pub(crate) use self::message::Record;
 pub(crate) use self::metrics::add_metrics;
 pub(crate) use self::pause::{MAX_PAUSE, Pause, PauseOrder};
@@ -122,6 +122,17 @@ impl Gossip {
         self.change(|protocol, now| protocol.change_record(now, |own| own.verdict = Some(level)));
     }
 
+    /// Tells the other nodes which optional protection this node lacks. The next report is soon enough.
+    pub(crate) fn set_gaps(&self, lacks_pods: bool, lacks_control_plane: bool) {
+        self.task
+            .protocol
+            .lock()
+            .change_record(Instant::now(), |own| {
+                own.lacks_pods = lacks_pods;
+                own.lacks_control_plane = lacks_control_plane;
+            });
+    }
+
     /// Tells the other nodes whether this node has the setting `evict: false`.
     pub(crate) fn set_evicts(&self, evicts: bool) {
         let mut evicted = evicts;
@@ -172,6 +183,23 @@ impl Gossip {
     /// Calls `read` with the journal's entries, oldest first. `read` must not use `self`.
     pub(crate) fn journal<T>(&self, read: impl FnOnce(&[&Entry]) -> T) -> T {
         read(&self.task.protocol.lock().journal.entries())
+    }
+
+    /// The journal, if it has changed since the last call. `date` is in milliseconds since 1970.
+    pub(crate) fn unsaved_events(&self, date: u64) -> Option<Vec<SavedEntry>> {
+        self.task
+            .protocol
+            .lock()
+            .journal
+            .take_unsaved(Instant::now(), date)
+    }
+
+    pub(crate) fn restore_events(&self, date: u64, saved: Vec<SavedEntry>) {
+        self.task
+            .protocol
+            .lock()
+            .journal
+            .restore(Instant::now(), date, saved);
     }
 
     pub(crate) fn set_keyring(&self, keyring: &Keyring) {

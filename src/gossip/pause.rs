@@ -70,6 +70,8 @@ pub(crate) struct Pause {
     order: PauseOrder,
     /// Never below the measured age.
     estimated_age_s: Option<u32>,
+    /// The node that has given the order, as in `Record::pause_giver`.
+    pub(crate) giver: u32,
 }
 
 impl Default for Pause {
@@ -78,6 +80,7 @@ impl Default for Pause {
             at: Instant::now(),
             order: PauseOrder::default(),
             estimated_age_s: None,
+            giver: 0,
         }
     }
 }
@@ -124,6 +127,13 @@ impl Pause {
         match is_estimate {
             true => self.merge(now, order.with_age(0), Some(order.age_s)),
             false => self.merge(now, order, None),
+        }
+    }
+
+    /// Notes who has given `order`, if that is the newest.
+    pub(crate) fn attribute(&mut self, order: PauseOrder, giver: u32) {
+        if order.rank() == self.order.rank() && self.giver == 0 {
+            self.giver = giver;
         }
     }
 
@@ -198,6 +208,11 @@ impl Pause {
             at: now,
             order,
             estimated_age_s,
+            giver: if order.rank() == self.order.rank() {
+                self.giver
+            } else {
+                0
+            },
         };
     }
 

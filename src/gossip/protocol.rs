@@ -86,6 +86,8 @@ pub(super) struct GossipProtocol {
     pause: watch::Sender<Pause>,
     /// Whether the journal's last word is that resets are paused.
     is_paused: bool,
+    /// The generation of the order whose entry still lacks its giver.
+    journalled_order: Option<u32>,
     actions: Actions,
     /// Empty on a worker.
     pub(super) journal: Journal,
@@ -134,6 +136,7 @@ impl GossipProtocol {
             reporters: Reporters::default(),
             pause: settings.pause.clone(),
             is_paused: false,
+            journalled_order: None,
             actions: Actions::default(),
             journal: Journal::default(),
             isolation: IsolationWatch::new(now),
@@ -175,11 +178,14 @@ impl GossipProtocol {
     pub(super) fn tick(&mut self, now: Instant) {
         self.issuer.expire(now);
         self.reporters.expire(now);
-        let peers = self.survey(now).peers.into_iter();
-        let live_peers = peers.filter(|peer| peer.away.is_none()).count();
+        let members = self.contacts.members().map(|member| &member.sighting);
+        let peers = peers::distinct(now, &self.own, members.chain(self.reporters.workers()));
+        let live_peers = peers.iter().filter(|peer| peer.away.is_none()).count();
+        if self.own.is_control_plane() {
+            self.journal.follow_peers(now, &peers);
+        }
         self.live_nodes = u32::try_from(live_peers + 1).unwrap_or(u32::MAX);
         self.follow_pause(now);
-        self.journal.cluster_size = self.cluster_size(now);
         self.journal.tick(now);
         self.isolation
             .check(now, &self.own, &self.contacts, live_peers > 0);
@@ -252,12 +258,21 @@ impl GossipProtocol {
             None if self.is_paused && order.generation > 0 && order.lasts_s == 0 => {
                 Some((given, Sight::Resumed))
             }
+            None if self.is_paused && is_new => Some((now, Sight::Overruled)),
             None if self.is_paused => Some((now, Sight::PauseExpired)),
             _ => None,
         };
         self.is_paused = left.is_some();
         if let Some((at, sight)) = sight {
             self.see(at, None, sight);
+            self.journalled_order = Some(order.generation);
+        }
+        // The giver's record can arrive after its order.
+        if self.journalled_order == Some(order.generation)
+            && let Some(giver) = self.owner_of(|endpoint| endpoint.tag().0 == pause.giver)
+        {
+            self.journal.attribute_order(giver.name.clone());
+            self.journalled_order = None;
         }
         if is_new {
             self.change_record(now, |own| own.pause = order);
@@ -270,7 +285,7 @@ impl GossipProtocol {
         }
         if self.own.is_control_plane() {
             self.journal
-                .see(at, &self.own, self.name_of(endpoint), sight);
+                .see(at, &self.own, endpoint, self.name_of(endpoint), sight);
         }
     }
 
@@ -287,19 +302,19 @@ impl GossipProtocol {
         }
     }
 
-    /// The record of the control-plane node that announces this endpoint.
-    fn owner_of(&self, endpoint: Endpoint) -> Option<&Record> {
+    /// The record of the control-plane node that announces such an endpoint.
+    fn owner_of(&self, is_wanted: impl Fn(&Endpoint) -> bool) -> Option<&Record> {
         let members = self
             .contacts
             .members()
             .map(|member| &member.sighting.record);
         let mut all = [&self.own].into_iter().chain(members);
-        all.find(|record| record.endpoints.contains(&endpoint))
+        all.find(|record| record.endpoints.iter().any(&is_wanted))
     }
 
     /// In actions, one address stands for all those of an apiserver.
     pub(super) fn first_address(&self, endpoint: Option<Endpoint>) -> Option<Endpoint> {
-        let owner = self.owner_of(endpoint?);
+        let owner = self.owner_of(|own| Some(*own) == endpoint);
         owner.map_or(endpoint, |record| record.endpoints.first().copied())
     }
 
@@ -308,7 +323,7 @@ impl GossipProtocol {
         let Some(endpoint) = endpoint else {
             return String::new();
         };
-        self.owner_of(endpoint)
+        self.owner_of(|own| *own == endpoint)
             .map_or_else(|| endpoint.to_string(), |record| record.name.clone())
     }
 
@@ -523,6 +538,7 @@ impl GossipProtocol {
             .filter(|update| update.record.is_valid())
             .ok_or(DropReason::Malformed)?;
         let (order, is_estimate) = (update.record.pause, update.record.is_pause_estimate);
+        let giver = update.record.pause_giver;
         if let Some(nonce) = update.nonce {
             let contact = self
                 .contacts
@@ -536,10 +552,12 @@ impl GossipProtocol {
         } else {
             return Ok(());
         }
-        if self
-            .pause
-            .send_if_modified(|pause| pause.adopt(now, order, is_estimate))
-        {
+        let is_news = self.pause.send_if_modified(|pause| {
+            let is_news = pause.adopt(now, order, is_estimate);
+            pause.attribute(order, giver);
+            is_news
+        });
+        if is_news {
             self.follow_pause(now);
         }
         Ok(())
@@ -553,6 +571,7 @@ impl GossipProtocol {
             record: Record {
                 pause: pause.order(now),
                 is_pause_estimate: pause.is_estimate(),
+                pause_giver: pause.giver,
                 ..self.own.clone()
             },
             ..Update::default()

@@ -68,6 +68,17 @@ impl RedirectState {
     }
 }
 
+/// Why a redirect has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum End {
+    /// The agent has stopped its heartbeats, in this state.
+    OnPurpose(RedirectState),
+    /// Heartbeats were sent, and have not arrived.
+    Undelivered,
+    /// The agent did not run.
+    Stall,
+}
+
 /// The facts from which the agent decides whether to send the next heartbeat, the connection that
 /// keeps the redirect active.
 pub(crate) struct Situation<'a> {
@@ -133,6 +144,17 @@ impl HeartbeatSchedule {
 
     pub(crate) fn has_expired(&self) -> bool {
         self.has_expired
+    }
+
+    /// Why the redirect has expired in the last tick. `before` is the state before that tick.
+    pub(crate) fn cause_of_end(&self, before: RedirectState) -> End {
+        use RedirectState::{Active, NoHeartbeat, Starting};
+        let mut states = [before, self.state].into_iter();
+        match states.find(|state| !matches!(state, Active | Starting | NoHeartbeat)) {
+            Some(state) => End::OnPurpose(state),
+            None if self.failures.is_some() => End::Undelivered,
+            None => End::Stall,
+        }
     }
 
     /// Whether the waiting period after the redirect's last interruption is over. Only then may the

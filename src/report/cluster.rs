@@ -156,7 +156,9 @@ fn recent_events(view: &ClusterView) -> Option<ClusterFinding> {
             .iter()
             .filter(|event| event.latest_ago_s <= RECENT_SECONDS),
     );
-    let is_action = |event: &&&ClusterEvent| !["ready", "not_ready"].contains(&event.kind.as_str());
+    let is_action = |event: &&&ClusterEvent| {
+        !["ready", "not_ready", "silent", "returned"].contains(&event.kind.as_str())
+    };
     let event = recent.iter().find(is_action).or(recent.first())?;
     let more = match recent.len() {
         1 => "",

@@ -38,7 +38,7 @@ impl Events {
         let age = self.options.status()?.started_s_ago;
         if age < since {
             text.paragraph(&format!(
-                "This agent started {} ago, and may lack earlier events.",
+                "This agent started {} ago, and may lack what happened while it was down.",
                 duration(age)
             ));
         }

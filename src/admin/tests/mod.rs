@@ -127,6 +127,7 @@ fn a_status() -> Status {
         server_name: "kubernetes".to_owned(),
         started_s_ago: 1.5,
         upstreams: vec![crate::engine::Explanation {
+            is_slow: false,
             apiserver: None,
             clients_stay: false,
             rtt: None,

@@ -27,7 +27,7 @@ use crate::config::{Config, HostPort};
 use crate::gossip::ActionKind;
 use crate::names::Resolved;
 use crate::protection::redirect::{
-    HEARTBEAT_EXPIRY, HEARTBEAT_INTERVAL, HeartbeatSchedule, RedirectState, Situation,
+    End, HEARTBEAT_EXPIRY, HEARTBEAT_INTERVAL, HeartbeatSchedule, RedirectState, Situation,
 };
 use crate::support::mutex::Mutex;
 use crate::world::address::covers;
@@ -176,16 +176,7 @@ impl Heartbeat {
         let had_expired = schedule.has_expired();
         let is_due = schedule.handle_tick(now, &situation);
         if schedule.has_expired() && !had_expired && !is_stopping {
-            let address = redirect.address;
-            if situation.is_local {
-                info!("the redirect of {address} has ended, because this node has that address");
-            } else {
-                shared.conditions.lock().redirect_expiries += 1;
-                shared.record(ActionKind::RedirectExpired, 0);
-                warn!(
-                    "the redirect of {address} has expired: no heartbeat arrived for {HEARTBEAT_EXPIRY:?}"
-                );
-            }
+            report_end(shared, redirect.address, schedule.cause_of_end(before));
         }
         if is_due {
             let to = redirect.heartbeat_address(schedule.is_stable());
@@ -246,6 +237,27 @@ impl Heartbeat {
             redirect.heartbeat_address(false) == to || redirect.heartbeat_address(true) == to
         })
     }
+}
+
+fn report_end(shared: &SharedState, address: SocketAddr, cause: End) {
+    let (kind, reason) = match cause {
+        End::OnPurpose(state) => {
+            info!(
+                "the redirect has ended: {}",
+                RedirectStatus { address, state }
+            );
+            return match state {
+                RedirectState::NoApiserver => shared.record(ActionKind::NoApiserver, 0),
+                RedirectState::NoCapacity => shared.record(ActionKind::NoCapacity, 0),
+                _ => {}
+            };
+        }
+        End::Undelivered => (ActionKind::RedirectExpired, "no heartbeat arrived"),
+        End::Stall => (ActionKind::Stalled, "the agent did not run"),
+    };
+    shared.conditions.lock().redirect_expiries += 1;
+    shared.record(kind, 0);
+    warn!("the redirect of {address} has expired: {reason} for about {HEARTBEAT_EXPIRY:?} or more");
 }
 
 /// Dials a redirected address from a source port that clients are unlikely to use.

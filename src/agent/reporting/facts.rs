@@ -5,6 +5,7 @@ use std::time::Duration;
 use tokio::time::timeout_at;
 use tracing::info;
 
+use super::root_problems::has_root_service;
 use crate::agent::driver::EngineStatus;
 use crate::agent::shared::{Conditions, SharedState, WaitingFor};
 use crate::config::Config;
@@ -48,6 +49,9 @@ impl SharedState {
             }
             if let Some(gossip) = self.gossip.get() {
                 gossip.set_verdict(level);
+                let lacks_pods = has_root_service(&config) && config.steer_pods.is_none();
+                let lacks_control_plane = self.conditions.lock().root.lacks_control_plane();
+                gossip.set_gaps(lacks_pods, lacks_control_plane);
             }
 
             let pause = match level {

@@ -109,6 +109,13 @@ impl RootReport {
         [self.counts.bypass_resets, self.counts.lost_resets, in_pods]
     }
 
+    /// Whether control-plane components were seen not to use the agent.
+    pub(crate) fn lacks_control_plane(&self) -> bool {
+        self.check
+            .as_ref()
+            .is_some_and(|check| matches!(check.paths.control_plane, Some(Err(_))))
+    }
+
     /// A root service of another build may not understand the agent's orders.
     pub(crate) fn check_build(&self) -> Option<Finding> {
         let (own, other) = (env!("CARGO_PKG_VERSION"), &self.version);

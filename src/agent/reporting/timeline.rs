@@ -1,11 +1,17 @@
 //! Recent changes in endpoint health, for the cluster view. They are lost at a restart.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
-use crate::engine::event::{HealthState, Notice};
+use crate::engine::event::{HealthState, Notice, ResetReason};
 use crate::engine::{Endpoint, Moment};
 
 const MAX_CHANGES: usize = 32;
+/// A fault keeps returning if it has come this often, with gaps of at most [`MAX_GAP`].
+const RETURNS: usize = 3;
+const MAX_GAP: Duration = Duration::from_mins(5);
+/// Such a fault has stayed away after twice its longest gap, and at least this time.
+const MIN_QUIET_TIME: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
 pub(crate) struct Timeline {
@@ -13,6 +19,8 @@ pub(crate) struct Timeline {
     pub(crate) since: BTreeMap<Endpoint, Moment>,
     /// Health changes as (time, endpoint, new state, reason), newest first.
     pub(crate) states: VecDeque<(Moment, Endpoint, HealthState, String)>,
+    /// When each endpoint last failed, or was left as slow, newest first.
+    faults: BTreeMap<Endpoint, Vec<Moment>>,
 }
 
 impl Timeline {
@@ -29,11 +37,45 @@ impl Timeline {
                 self.states.push_front((now, endpoint, to, reason));
                 self.states.truncate(MAX_CHANGES);
             }
+            Notice::HealthSettled {
+                endpoint,
+                from: HealthState::Ready,
+                is_excused: false,
+                ..
+            }
+            | Notice::EvictionBegan {
+                endpoint,
+                reason: ResetReason::Degraded,
+                ..
+            } => {
+                let faults = self.faults.entry(endpoint).or_default();
+                faults.retain(|at| now < *at + 2 * MAX_GAP);
+                faults.insert(0, now);
+                faults.truncate(MAX_CHANGES);
+            }
             _ => {}
         }
     }
 
+    /// How often the endpoint has lately failed, and how long ago it last did; [`None`] unless its fault keeps
+    /// returning.
+    pub(crate) fn returning_fault(
+        &self,
+        now: Moment,
+        endpoint: Endpoint,
+    ) -> Option<(usize, Duration)> {
+        let faults = self.faults.get(&endpoint)?;
+        let gaps = faults
+            .get(..RETURNS)?
+            .windows(2)
+            .map(|pair| pair[0].since(pair[1]));
+        let longest = gaps.max().filter(|gap| *gap <= MAX_GAP)?;
+        let quiet = now.since(faults[0]);
+        (quiet < MIN_QUIET_TIME.max(2 * longest)).then_some((faults.len(), quiet))
+    }
+
     pub(crate) fn forget(&mut self, endpoint: Endpoint) {
         self.since.remove(&endpoint);
+        self.faults.remove(&endpoint);
     }
 }

@@ -10,6 +10,8 @@ use crate::world::{Store, real};
 pub(crate) const NAMES: &str = "names";
 /// The file that caches the apiserver and peer addresses learnt from gossip.
 pub(crate) const LEARNT: &str = "learnt.json";
+/// The file with a control-plane node's journal.
+pub(crate) const EVENTS: &str = "events.json";
 /// The file with the newest order to pause.
 pub(crate) const PAUSE: &str = "pause.json";
 

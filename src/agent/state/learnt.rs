@@ -25,7 +25,7 @@ use crate::support::json_file::{self, Undecodable};
 use crate::world::Store;
 use crate::world::shortage::is_shortage;
 
-const MAX_FILE_BYTES: usize = 16 << 10;
+pub(super) const MAX_FILE_BYTES: usize = 16 << 10;
 const MIN_WRITE_INTERVAL: Duration = Duration::from_millis(250);
 const READ_RETRY_DELAY: Duration = Duration::from_secs(10);
 
@@ -160,7 +160,7 @@ pub(crate) async fn follow(
 /// replace it, and make the node trust the current list.
 async fn read_patiently(store: &dyn Store, path: &Path) -> io::Result<Vec<u8>> {
     loop {
-        match read(store, path).await {
+        match read(store, path, MAX_FILE_BYTES).await {
             Err(error) if !is_about_file(&error) => {
                 warn!(path = %path.display(), %error, "cannot read the learnt addresses yet");
                 tokio::time::sleep(READ_RETRY_DELAY).await;
@@ -171,7 +171,7 @@ async fn read_patiently(store: &dyn Store, path: &Path) -> io::Result<Vec<u8>> {
 }
 
 /// Whether a read has failed because the file is absent, forbidden or no valid file.
-fn is_about_file(error: &io::Error) -> bool {
+pub(super) fn is_about_file(error: &io::Error) -> bool {
     use libc::{EACCES, ELOOP, ENAMETOOLONG, ENOENT, ENOTDIR, ENXIO, EPERM};
     match error.raw_os_error() {
         Some(errno) => {
@@ -182,10 +182,10 @@ fn is_about_file(error: &io::Error) -> bool {
 }
 
 /// Reads the file. Fails if its owner or mode would let another user write it.
-pub(super) async fn read(store: &dyn Store, path: &Path) -> io::Result<Vec<u8>> {
+pub(super) async fn read(store: &dyn Store, path: &Path, max_bytes: usize) -> io::Result<Vec<u8>> {
     access::state_file(path, &store.access(path).await?, store.user())
         .map_err(|invalid| io::Error::other(invalid.problem))?;
-    store.read(path, MAX_FILE_BYTES).await
+    store.read(path, max_bytes).await
 }
 
 #[cfg(test)]

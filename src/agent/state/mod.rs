@@ -1,5 +1,6 @@
 //! What the agent keeps on disk for its next start.
 
+pub(super) mod events;
 pub(crate) mod files;
 pub(super) mod learnt;
 pub(crate) mod pause;

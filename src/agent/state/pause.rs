@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
-use super::learnt::read;
+use super::learnt::{MAX_FILE_BYTES, read};
 use crate::gossip::{Pause, PauseOrder};
 use crate::support::json_file::{self, Undecodable};
 use crate::world::{Store, WallClock};
@@ -33,7 +33,7 @@ pub(crate) async fn follow(
     pause: watch::Sender<Pause>,
 ) {
     let (mut saved, mut has_other_format) = (PauseOrder::default(), false);
-    let found = read(store, path).await;
+    let found = read(store, path, MAX_FILE_BYTES).await;
     match found.as_deref().map(json_file::decode::<SavedPause>) {
         Ok(Ok(file)) if file.cluster == cluster => {
             // A date long before the save is wrong, and must not make the order look new.

@@ -11,10 +11,16 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::info;
 
+pub(crate) use self::entry::{Entry, Sight};
+use self::entry::{Share, Topic};
+pub(crate) use self::saved::SavedEntry;
 use super::actions::{Action, ActionKind, LONGEST_ACTION, RETENTION, Subject};
 use super::message::Record;
+use super::peers::Peer;
 use crate::engine::Endpoint;
 
+mod entry;
+mod saved;
 mod words;
 
 /// The limit for this node's own entries, and that for reported ones.
@@ -23,135 +29,20 @@ const MAX_ENTRIES: usize = 1_000;
 const MAX_SHARES: usize = 100_000;
 /// An entry is logged once no node has joined it for this long, and again once it has stopped growing.
 const SETTLING_TIME: Duration = Duration::from_secs(10);
-
-/// What this node has seen, as opposed to done.
-#[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Sight {
-    /// Holds the evidence.
-    NotReady(String),
-    Ready,
-    /// Holds the length of the pause.
-    Paused(Duration),
-    Resumed,
-    PauseExpired,
-}
-
-#[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Topic {
-    Seen(Sight),
-    Done(Subject),
-}
-
-/// What one node has contributed to an entry.
-#[derive(Clone, Copy, Default)]
-struct Share {
-    /// The agent process and the number of the last action, with that action's counts so far.
-    last: ([u8; 8], u32, [u32; 2]),
-    /// The connections through the agent, and those in pods.
-    counts: [u32; 2],
-    /// How many agent processes have acted.
-    processes: u32,
-}
-
-impl Share {
-    /// Reports repeat an action, so only the growth of its counts is news. Returns whether there is any.
-    fn add(&mut self, instance: [u8; 8], action: &Action) -> bool {
-        let (known_instance, number, mut known) = self.last;
-        let before = (self.counts, self.processes);
-        if instance != known_instance || action.number > number {
-            known = [0; 2];
-        } else if action.number < number {
-            return false;
-        }
-        self.processes = self
-            .processes
-            .saturating_add((instance != known_instance).into());
-        for (place, count) in [action.connections, action.in_pods].into_iter().enumerate() {
-            self.counts[place] =
-                self.counts[place].saturating_add(count.saturating_sub(known[place]));
-            known[place] = known[place].max(count);
-        }
-        self.last = (instance, action.number, known);
-        before != (self.counts, self.processes)
-    }
-}
-
-pub(crate) struct Entry {
-    pub(crate) topic: Topic,
-    /// The name of the apiserver's node, or else the endpoint's address; empty without an endpoint.
-    pub(crate) server: String,
-    pub(crate) is_load_balancer: bool,
-    pub(crate) began: Instant,
-    /// When the last of its actions began.
-    pub(crate) latest: Instant,
-    /// The most nodes that were live when one joined the entry.
-    cluster_size: u32,
-    /// It began before this journal, so nodes that have restarted since are missing.
-    is_partial: bool,
-    /// This node's name, and its share.
-    own: Option<(String, Share)>,
-    reported: BTreeMap<Box<str>, Share>,
-    /// When the entry last had news; [`None`] once that is logged.
-    unlogged: Option<Instant>,
-    was_logged: bool,
-}
-
-impl Entry {
-    pub(crate) fn nodes(&self) -> impl Iterator<Item = &str> {
-        let own = self.own.iter().map(|(name, _)| name.as_str());
-        own.chain(self.reported.keys().map(|name| &**name))
-    }
-
-    pub(crate) fn is_reported(&self) -> bool {
-        !self.reported.is_empty()
-    }
-
-    /// The connections through the agents, and those in pods.
-    pub(crate) fn counts(&self) -> [u64; 2] {
-        [0, 1].map(|place| self.sum(|share| share.counts[place]))
-    }
-
-    fn sum(&self, part: impl Fn(&Share) -> u32) -> u64 {
-        let own = self.own.iter().map(|(_, share)| share);
-        let shares = own.chain(self.reported.values());
-        shares.map(|share| u64::from(part(share))).sum()
-    }
-
-    /// The number of the last action that it has of this agent process.
-    fn last_of(&self, actor: &Record, is_own: bool) -> Option<u32> {
-        let share = match is_own {
-            true => self.own.as_ref().map(|(_, share)| share),
-            false => self.reported.get(actor.name.as_str()),
-        };
-        let (instance, number, _) = share?.last;
-        (instance == actor.instance).then_some(number)
-    }
-
-    /// An apiserver that starts looks hung, but has no clients that could notice. An eviction that is
-    /// held back does not count pods, so it matters even without connections, except at a load balancer.
-    fn has_effect(&self) -> bool {
-        let needs_clients = match self.topic {
-            Topic::Done(subject) => {
-                self.is_load_balancer
-                    || matches!(subject.kind, ActionKind::Evicted | ActionKind::Stayed)
-            }
-            Topic::Seen(_) => false,
-        };
-        !needs_clients || self.counts() != [0; 2]
-    }
-}
+/// A restarted agent finds the time of an event again within this, because ages are rounded.
+const AGE_TOLERANCE: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub(crate) struct Journal {
     /// In the order of their creation.
     entries: VecDeque<Entry>,
-    /// The servers whose last entry says that they are not ready.
-    unready: BTreeSet<String>,
     /// The addresses of this node's load balancers.
     pub(super) load_balancers: BTreeSet<String>,
-    pub(super) cluster_size: u32,
+    /// The nodes that are away, and when they were last heard.
+    silent: BTreeMap<String, Instant>,
     /// The time of the first tick.
     started: Option<Instant>,
+    is_unsaved: bool,
 }
 
 impl Journal {
@@ -162,23 +53,80 @@ impl Journal {
         entries
     }
 
-    /// Makes an entry, unless it would only repeat whether `server` is ready.
-    pub(super) fn see(&mut self, at: Instant, own: &Record, server: String, sight: Sight) {
-        let is_news = match sight {
-            Sight::NotReady(_) => self.unready.insert(server.clone()),
-            Sight::Ready => self.unready.remove(&server),
-            _ => true,
+    /// Makes an entry, unless it would only repeat whether `server` is ready, or an order from before a
+    /// restart. The name of an `endpoint` becomes its address once its node is forgotten.
+    pub(super) fn see(
+        &mut self,
+        at: Instant,
+        own: &Record,
+        endpoint: Option<Endpoint>,
+        server: String,
+        sight: Sight,
+    ) {
+        let last = self.entries.iter().rfind(|entry| {
+            matches!(entry.topic, Topic::Seen(_))
+                && (entry.server == server || entry.endpoint == endpoint)
+        });
+        let unready = last.filter(|entry| matches!(entry.topic, Topic::Seen(Sight::NotReady(_))));
+        let server = match (&sight, unready) {
+            (Sight::NotReady(_), Some(_)) | (Sight::Ready, None) => return,
+            (Sight::Ready, Some(entry)) => entry.server.clone(),
+            _ => server,
         };
-        if is_news {
+        let mut entry = Entry {
+            endpoint,
+            own: Some((own.name.clone(), Share::default())),
+            unlogged: Some(at),
+            ..self.new_entry(at, Topic::Seen(sight), server)
+        };
+        if let Some(last) = last {
+            if last.is_partial && is_same_event(last, &entry) {
+                return;
+            }
             // The ages of orders are rounded, which must not change their sequence.
-            let is_earlier =
-                |entry: &&Entry| matches!(entry.topic, Topic::Seen(_)) && entry.server == server;
-            let last = self.entries.iter().rfind(is_earlier);
-            let began = last.map_or(at, |entry| entry.began.max(at));
-            let place = self.push(began, Topic::Seen(sight), server);
-            let entry = &mut self.entries[place];
-            (entry.own, entry.unlogged) = (Some((own.name.clone(), Share::default())), Some(at));
-            self.limit();
+            entry.began = at.max(last.began);
+            entry.latest = entry.began;
+        }
+        entry.is_partial = false;
+        self.entries.push_back(entry);
+        self.limit();
+    }
+
+    /// Names the node that has given the newest order.
+    pub(super) fn attribute_order(&mut self, node: String) {
+        let is_order = |entry: &&mut Entry| {
+            matches!(
+                entry.topic,
+                Topic::Seen(Sight::Paused(_) | Sight::Resumed | Sight::Overruled)
+            )
+        };
+        if let Some(entry) = self.entries.iter_mut().rfind(is_order) {
+            self.is_unsaved |= entry.ordered_by.is_none();
+            entry.ordered_by.get_or_insert(node);
+        }
+    }
+
+    /// Notes the nodes that have fallen silent, or have returned.
+    pub(super) fn follow_peers(&mut self, now: Instant, peers: &[Peer<'_>]) {
+        let before = std::mem::take(&mut self.silent);
+        for peer in peers.iter().filter(|peer| !peer.has_duplicate_name) {
+            let name = &peer.record.name;
+            if let Some(away) = peer.away {
+                self.silent.insert(name.clone(), now - away);
+            }
+            let (kind, age) = match (peer.away, before.contains_key(name)) {
+                (Some(away), false) => (ActionKind::Silent, away),
+                (None, true) => (ActionKind::Returned, Duration::ZERO),
+                _ => continue,
+            };
+            let action = Action {
+                number: 1,
+                age_s: u32::try_from(age.as_secs()).unwrap_or(u32::MAX),
+                subject: kind.into(),
+                connections: 0,
+                in_pods: 0,
+            };
+            self.add(now, peer.record, false, String::new(), &action);
         }
     }
 
@@ -224,29 +172,32 @@ impl Journal {
         let place = holders
             .min()
             .map(|(_, place)| place)
-            .or_else(|| near.find_map(|(place, entry)| is_same_fault(entry).then_some(place)))
-            .unwrap_or_else(|| self.push(began, topic, server));
+            .or_else(|| near.find_map(|(place, entry)| is_same_fault(entry).then_some(place)));
+        let place = place.unwrap_or_else(|| {
+            self.entries.push_back(self.new_entry(began, topic, server));
+            self.entries.len() - 1
+        });
         let entry = &mut self.entries[place];
-        (entry.began, entry.latest) = (entry.began.min(began), entry.latest.max(began));
+        entry.began = entry.began.min(began);
+        entry.latest = entry.latest.max(began);
 
-        let before = (entry.own.is_some(), entry.reported.len());
+        let before = (entry.own.is_some(), entry.others.len());
         let share = if is_own {
             &mut entry
                 .own
                 .get_or_insert_with(|| (actor.name.clone(), Share::default()))
                 .1
         } else {
-            entry
-                .reported
-                .entry(actor.name.as_str().into())
-                .or_default()
+            entry.others.entry(actor.name.as_str().into()).or_default()
         };
-        if share.add(actor.instance, action) && entry.was_logged {
-            entry.unlogged = Some(now);
+        if share.add(actor.instance, action) {
+            self.is_unsaved = true;
+            if entry.was_logged {
+                entry.unlogged = Some(now);
+            }
         }
-        if before != (entry.own.is_some(), entry.reported.len()) {
+        if before != (entry.own.is_some(), entry.others.len()) {
             entry.unlogged = Some(now);
-            entry.cluster_size = entry.cluster_size.max(self.cluster_size);
             self.limit();
         }
     }
@@ -261,48 +212,50 @@ impl Journal {
             && topics.any(|topic| matches!(topic, Topic::Seen(Sight::NotReady(_))))
     }
 
-    fn push(&mut self, began: Instant, topic: Topic, server: String) -> usize {
+    fn new_entry(&self, began: Instant, topic: Topic, server: String) -> Entry {
         // A node names its own apiserver by the public address, and this node may have no local proxy.
         let is_local_proxy = (server.parse::<SocketAddr>())
             .is_ok_and(|address| Endpoint::from(address).is_localhost());
-        self.entries.push_back(Entry {
-            topic,
+        Entry {
             is_load_balancer: is_local_proxy || self.load_balancers.contains(&server),
-            server,
-            began,
-            latest: began,
-            cluster_size: self.cluster_size,
             is_partial: self.started.is_none_or(|started| began < started),
-            own: None,
-            reported: BTreeMap::new(),
-            unlogged: None,
-            was_logged: false,
-        });
-        self.entries.len() - 1
+            ..Entry::new(began, topic, server)
+        }
     }
 
-    /// Drops the oldest shares that exceed a limit, and the entries that have none left.
+    /// Drops the oldest entries that exceed a limit, and the oldest names. Call it after each addition.
     fn limit(&mut self) {
+        self.is_unsaved = true;
         let (mut own, mut reported, mut shares) = (0, 0, 0);
-        for entry in self.entries.iter_mut().rev() {
-            own += usize::from(entry.own.is_some());
-            reported += usize::from(entry.is_reported());
-            shares += entry.reported.len();
-            if own > MAX_ENTRIES {
-                entry.own = None;
-            }
-            if reported > MAX_ENTRIES || shares > MAX_SHARES {
-                entry.reported.clear();
+        for place in (0..self.entries.len()).rev() {
+            let entry = &mut self.entries[place];
+            let count = if entry.own.is_some() {
+                &mut own
+            } else {
+                &mut reported
+            };
+            *count += 1;
+            shares += entry.others.len();
+            if *count > MAX_ENTRIES {
+                self.entries.remove(place);
+            } else if shares > MAX_SHARES {
+                entry.drop_others();
             }
         }
-        self.entries
-            .retain(|entry| entry.own.is_some() || entry.is_reported());
     }
 
     /// Logs the entries that have settled, and forgets old ones. Call it once a second.
     pub(super) fn tick(&mut self, now: Instant) {
         self.started.get_or_insert(now);
         self.entries.retain(|entry| now < entry.latest + RETENTION);
+        let first_silence = self.silent.values().min();
+        for entry in &mut self.entries {
+            if let Topic::Done(subject) = entry.topic {
+                let is_missed = |since: &Instant| *since < entry.latest + subject.longest_gap();
+                entry.awaits_nodes =
+                    !entry.is_about_silence() && first_silence.is_some_and(is_missed);
+            }
+        }
         self.log(now, SETTLING_TIME);
     }
 
@@ -314,11 +267,71 @@ impl Journal {
                 let (text, ago_s) = (entry.to_string(), (now - entry.began).as_secs());
                 // The log limits each statement by itself, so reports do not displace this node's lines.
                 if entry.own.is_some() {
-                    info!(text, ago_s, reported = entry.is_reported(), "cluster event");
+                    info!(
+                        text,
+                        ago_s,
+                        reported = entry.totals().reported,
+                        "cluster event"
+                    );
                 } else {
-                    info!(text, ago_s, reported = true, "cluster event");
+                    info!(
+                        text,
+                        ago_s,
+                        reported = entry.totals().reported,
+                        "cluster event"
+                    );
                 }
             }
         }
     }
+
+    /// The entries, if they have changed since the last call. Those that matter most are first: this
+    /// node's own, and the newest. `date` is `now` in milliseconds since 1970.
+    pub(super) fn take_unsaved(&mut self, now: Instant, date: u64) -> Option<Vec<SavedEntry>> {
+        if !self.is_unsaved {
+            return None;
+        }
+        self.is_unsaved = false;
+        let mut entries = self.entries();
+        entries.reverse();
+        entries.sort_by_key(|entry| entry.own.is_none());
+        Some(
+            entries
+                .iter()
+                .map(|entry| SavedEntry::of(entry, now, date))
+                .collect(),
+        )
+    }
+
+    /// Adds what [`Journal::take_unsaved`] has given an earlier process. Nodes may have repeated some of it.
+    pub(super) fn restore(&mut self, now: Instant, date: u64, saved: Vec<SavedEntry>) {
+        let restored = saved
+            .into_iter()
+            .rev()
+            .filter_map(|saved| saved.restore(now, date));
+        let mut all: Vec<Entry> = restored.collect();
+        all.sort_by_key(|entry| entry.began);
+        let count = all.len();
+        for entry in std::mem::take(&mut self.entries) {
+            match all[..count]
+                .iter_mut()
+                .rfind(|old| is_same_event(old, &entry))
+            {
+                Some(old) => {
+                    old.own = entry.own.or(old.own.take());
+                    old.others.extend(entry.others);
+                }
+                None => all.push(entry),
+            }
+        }
+        self.entries = all.into();
+    }
+}
+
+/// Whether a new agent process has heard again of what an `old` entry says.
+fn is_same_event(old: &Entry, new: &Entry) -> bool {
+    old.topic == new.topic
+        && old.server == new.server
+        && old.began < new.began + AGE_TOLERANCE
+        && new.began < old.latest + AGE_TOLERANCE
 }

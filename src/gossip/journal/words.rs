@@ -1,9 +1,9 @@
-//! Puts the journal's entries into words.
+//! Puts the journal's entries into words. An entry states who did what, and concludes nothing.
 
 use std::fmt::{self, Display, Formatter};
 use std::net::SocketAddr;
 
-use super::{Entry, Sight, Topic};
+use super::entry::{Entry, Sight, Topic};
 use crate::engine::Endpoint;
 use crate::engine::event::ResetReason;
 use crate::gossip::actions::{ActionKind, Subject};
@@ -16,7 +16,7 @@ impl Entry {
             Topic::Seen(Sight::NotReady(_)) => "not_ready",
             Topic::Seen(Sight::Ready) => "ready",
             Topic::Seen(Sight::Paused(_)) => "paused",
-            Topic::Seen(Sight::Resumed) => "resumed",
+            Topic::Seen(Sight::Resumed | Sight::Overruled) => "resumed",
             Topic::Seen(Sight::PauseExpired) => "pause_expired",
             Topic::Done(subject) => subject.kind.as_str(),
         }
@@ -40,11 +40,12 @@ impl Entry {
     }
 
     fn describe(&self, subject: Subject) -> String {
-        let (server, count) = (self.server_in_words(), self.nodes().count());
-        let who = match self.nodes().next() {
-            Some(name) if count == 1 => name.to_owned(),
-            _ if self.is_partial => format!("at least {count} nodes"),
-            _ => format!("{count} of {} nodes", count.max(self.cluster_size as usize)),
+        let (server, totals) = (self.server_in_words(), self.totals());
+        let who = match (totals.nodes, self.nodes().next()) {
+            (1, Some(name)) => name.to_owned(),
+            (1, None) => "a node".to_owned(),
+            (count, _) if self.is_partial || self.awaits_nodes => format!("at least {count} nodes"),
+            (count, _) => format!("{count} nodes"),
         };
         let reason = self.reason().unwrap_or("unknown");
         let mut text = match subject.kind {
@@ -60,7 +61,20 @@ impl Entry {
             }
             ActionKind::Rebalanced => format!("{who} rebalanced clients of {server}"),
             ActionKind::FellBack => format!("{who} fell back to the load balancer or local proxy"),
-            ActionKind::RedirectExpired => format!("the redirect expired on {who}"),
+            ActionKind::RedirectExpired => {
+                format!("the redirect expired on {who}, because heartbeats did not arrive")
+            }
+            ActionKind::Stalled => format!(
+                "the redirect expired on {who}, because the agent or its machine stood still"
+            ),
+            ActionKind::NoApiserver => {
+                format!("{who} ended the redirect, because no apiserver answered")
+            }
+            ActionKind::NoCapacity => {
+                format!("{who} ended the redirect, because max-connections was reached")
+            }
+            ActionKind::Silent => format!("this node no longer heard {who}"),
+            ActionKind::Returned => format!("this node heard {who} again"),
             ActionKind::ResetBypassing => format!("{who} reset clients that bypassed the agent"),
             ActionKind::ResetLost => format!("{who} reset clients that had lost the agent"),
             ActionKind::Crashed => {
@@ -71,29 +85,21 @@ impl Entry {
             ActionKind::EvictionsOff => format!("`evict` is false on {who}"),
             ActionKind::EvictionsOn => format!("`evict` is true again on {who}"),
         };
-        let times = self.sum(|share| share.processes);
         let ends_a_process = matches!(
             subject.kind,
             ActionKind::Crashed | ActionKind::LostHandover | ActionKind::Stopped
         );
-        if ends_a_process && times > count as u64 {
-            text += &format!(", {times} times");
+        if ends_a_process && totals.processes > totals.nodes as u64 {
+            text += &format!(", {} times", totals.processes);
         }
         let connections =
             |count| format!("{count} connection{}", if count == 1 { "" } else { "s" });
-        text += &match self.counts() {
+        text += &match [totals.connections, totals.in_pods] {
             [0, 0] => String::new(),
             [count, 0] => format!(": {}", connections(count)),
             [0, in_pods] => format!(": {} in pods", connections(in_pods)),
             [count, in_pods] => format!(": {}, and {in_pods} in pods", connections(count)),
         };
-        if subject.kind == ActionKind::Evicted && count == 1 {
-            if self.is_partial {
-                text += ". This agent started later, and may lack other nodes";
-            } else if self.cluster_size > 1 {
-                text += ". No other node left it for that reason";
-            }
-        }
         text
     }
 }
@@ -115,7 +121,12 @@ impl Display for Entry {
             }
             Topic::Seen(Sight::Resumed) => f.write_str("resets are resumed"),
             Topic::Seen(Sight::PauseExpired) => f.write_str("the pause has expired"),
+            Topic::Seen(Sight::Overruled) => f.write_str("the pause is overruled"),
             Topic::Done(subject) => f.write_str(&self.describe(*subject)),
+        }?;
+        match &self.ordered_by {
+            Some(node) => write!(f, ", by order of {node}"),
+            None => Ok(()),
         }
     }
 }

@@ -35,8 +35,8 @@ async fn one_fault_is_one_entry_with_each_connection_once_although_datagrams_are
     sleep(secs(3)).await;
     for node in &control_plane {
         let expected = [
-            "21 of 24 nodes left node-3 (dead): 201 connections, and 100 in pods",
-            "node-10 left node-3 (dead): 1 connection. No other node left it for that reason",
+            "21 nodes left node-3 (dead): 201 connections, and 100 in pods",
+            "node-10 left node-3 (dead): 1 connection",
         ];
         assert_eq!(node.events(), expected);
     }
@@ -53,7 +53,7 @@ async fn a_node_that_was_cut_off_reports_when_it_is_back_and_again_to_a_new_proc
     sleep(secs(1_200)).await;
     lan.cut_off(&[]);
     sleep(secs(30)).await;
-    let expected = ["2 of 4 nodes left node-3 (dead): 4 connections"];
+    let expected = ["2 nodes left node-3 (dead): 4 connections"];
     assert_eq!(control_plane[0].events(), expected);
 
     control_plane[0] = lan.control_plane(1, &[2]);
@@ -97,7 +97,7 @@ async fn reports_do_not_displace_what_the_node_has_seen_and_done() {
         in_pods: 0,
     };
     let (mut journal, own, now) = (Journal::default(), named("cp".into()), Instant::now());
-    journal.see(now, &own, "a".into(), Sight::NotReady("hangs".into()));
+    journal.see(now, &own, None, "a".into(), Sight::NotReady("hangs".into()));
     journal.add(now, &own, true, "a".into(), &action(eviction(1)));
     for number in 0..3_000 {
         journal.add(
@@ -110,7 +110,11 @@ async fn reports_do_not_displace_what_the_node_has_seen_and_done() {
     }
     let entries = journal.entries();
     assert_eq!(entries.len(), 1_002);
-    assert!(!entries[0].is_reported() && !entries[1].is_reported() && entries[2].is_reported());
+    assert!(
+        !entries[0].totals().reported
+            && !entries[1].totals().reported
+            && entries[2].totals().reported
+    );
 
     journal.tick(now + Duration::from_hours(24));
     assert!(journal.entries().is_empty());
@@ -140,7 +144,10 @@ async fn resets_that_go_on_keep_a_recent_entry() {
     control_plane[0].gossip.journal(|entries| {
         assert!(entries.last().unwrap().began.elapsed() < secs(600));
         assert_eq!(
-            entries.iter().map(|entry| entry.counts()[0]).sum::<u64>(),
+            entries
+                .iter()
+                .map(|entry| entry.totals().connections)
+                .sum::<u64>(),
             180
         );
     });
@@ -201,7 +208,7 @@ fn resets_that_pass_from_node_to_node_keep_a_recent_entry_and_count_once() {
         }
         let entries = journal.entries();
         assert!(entries.last().unwrap().began > start + secs(880));
-        let connections = entries.iter().map(|entry| entry.counts()[0]);
+        let connections = entries.iter().map(|entry| entry.totals().connections);
         assert_eq!(connections.sum::<u64>(), 60);
     }
 }
@@ -281,7 +288,7 @@ async fn resets_at_both_addresses_of_an_apiserver_count() {
         }
         sleep(secs(3)).await;
     }
-    let expected = ["2 of 5 nodes left node-4 (dead): 10 connections"];
+    let expected = ["2 nodes left node-4 (dead): 10 connections"];
     assert_eq!(control_plane[0].events(), expected);
 }
 
@@ -291,7 +298,7 @@ fn a_repeated_report_finds_its_entry_although_a_later_fault_was_reported_first()
     let (actor, now) = (Record::default(), start + secs(60));
     let hangs = || Sight::NotReady("hangs".into());
     for (at, sight) in [(6, hangs()), (15, Sight::Ready), (25, hangs())] {
-        journal.see(start + secs(at), &actor, "cp".into(), sight);
+        journal.see(start + secs(at), &actor, None, "cp".into(), sight);
     }
     report(&mut journal, now, 1, ActionKind::Evicted, 1, 30);
     for (number, age_s, connections) in [(1, 50, 2), (2, 30, 4), (1, 50, 3)] {
@@ -305,20 +312,122 @@ fn a_repeated_report_finds_its_entry_although_a_later_fault_was_reported_first()
         journal.add(now, &actor, false, "cp".into(), &action);
     }
     let resets = journal.entries().into_iter();
-    let resets = resets.filter(|entry| entry.is_reported());
+    let resets = resets.filter(|entry| entry.totals().reported);
     assert_eq!(
-        Vec::from_iter(resets.map(|entry| ((entry.began - start).as_secs(), entry.counts()[0]))),
+        Vec::from_iter(
+            resets.map(|entry| ((entry.began - start).as_secs(), entry.totals().connections))
+        ),
         [(10, 3), (30, 5)]
     );
 }
 
+fn texts(journal: &Journal) -> Vec<String> {
+    journal.entries().iter().map(ToString::to_string).collect()
+}
+
 #[test]
-fn an_agent_that_started_after_a_fault_blames_no_single_node() {
-    let (mut journal, now) = (Journal::default(), Instant::now());
-    journal.tick(now);
-    report(&mut journal, now, 1, ActionKind::Evicted, 3, 60);
+fn an_entry_keeps_its_sums_and_its_mark_when_later_ones_displace_its_names() {
+    let (mut journal, start) = (Journal::default(), Instant::now());
+    journal.tick(start);
+    for fault in 0..22 {
+        for node in 0..5_000 {
+            report(
+                &mut journal,
+                start + secs(60 * fault),
+                node,
+                ActionKind::Evicted,
+                1,
+                0,
+            );
+        }
+    }
     assert_eq!(
-        journal.entries()[0].to_string(),
-        "node-1 left cp (dead): 3 connections. This agent started later, and may lack other nodes"
+        texts(&journal)[0],
+        "at least 5000 nodes left cp (dead): 5000 connections"
     );
+    let first = journal.entries()[0];
+    assert!(first.totals().reported && first.nodes().count() == 0);
+}
+
+#[test]
+fn a_fault_is_noted_although_its_node_was_forgotten_in_the_last_one() {
+    let (mut journal, now) = (Journal::default(), Instant::now());
+    let hangs = || Sight::NotReady("hangs".into());
+    for (name, sight) in [
+        ("cp", hangs()),
+        ("10.0.0.3:6443", Sight::Ready),
+        ("cp", hangs()),
+    ] {
+        journal.see(
+            now,
+            &Record::default(),
+            eviction(3).endpoint,
+            name.into(),
+            sight,
+        );
+    }
+    let unready = "cp is not ready for this node: hangs";
+    assert_eq!(texts(&journal), [unready, "cp is ready again", unready]);
+}
+
+#[tokio::test(crate = "lab::virtual_time")]
+async fn nodes_that_fall_silent_together_share_an_entry_and_so_does_their_return() {
+    let lan = Lan::new();
+    let (control_plane, _worker) = lan.cluster().await;
+    let _others = [10, 11].map(|host| lan.worker(host, &[1]));
+    sleep(secs(10)).await;
+    lan.cut_off(&[9, 10, 11]);
+    sleep(secs(40)).await;
+    for node in &control_plane {
+        node.gossip.record(eviction(3), 1);
+    }
+    sleep(secs(5)).await;
+    let silent = "this node no longer heard 3 nodes";
+    let left = "3 nodes left node-3 (dead): 3 connections";
+    assert_eq!(
+        control_plane[0].all_events(),
+        [silent, &format!("at least {left}")]
+    );
+    lan.cut_off(&[]);
+    sleep(secs(30)).await;
+    assert_eq!(
+        control_plane[0].all_events(),
+        [silent, left, "this node heard 3 nodes again"]
+    );
+}
+
+#[test]
+fn a_saved_entry_counts_a_repeated_report_once_whichever_comes_first() {
+    const DATE: u64 = 1_800_000_000_000;
+    let (mut old, start) = (Journal::default(), Instant::now());
+    assert_eq!(old.take_unsaved(start, DATE), None);
+    for is_read_first in [true, false] {
+        for node in 1..=3 {
+            report(
+                &mut old,
+                start,
+                node,
+                ActionKind::Evicted,
+                2 + u32::from(!is_read_first),
+                0,
+            );
+        }
+        let mut saved = old.take_unsaved(start, DATE);
+        assert_eq!(old.take_unsaved(start, DATE), None);
+
+        let (mut new, now) = (Journal::default(), start + secs(600));
+        if is_read_first {
+            new.restore(now, DATE + 600_000, saved.take().unwrap());
+        }
+        report(&mut new, now, 2, ActionKind::Evicted, 2, 600);
+        new.restore(now, DATE + 600_000, saved.unwrap_or_default());
+        let connections = if is_read_first { 6 } else { 9 };
+        assert_eq!(
+            texts(&new),
+            [format!(
+                "at least 3 nodes left cp (dead): {connections} connections"
+            )]
+        );
+        assert_eq!(new.entries()[0].began, start);
+    }
 }

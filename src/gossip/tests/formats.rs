@@ -1,7 +1,7 @@
 //! Tests wire compatibility between versions, using each release's samples in `tests/samples`.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 
@@ -21,6 +21,12 @@ use crate::gossip::message::{
 
 fn keyring(release: &Path, name: &str) -> Keyring {
     Keyring::parse(&fs::read(release.join(name)).unwrap()).unwrap()
+}
+
+fn releases_with(file: &str) -> Vec<PathBuf> {
+    let mut releases = lab::samples::releases();
+    releases.retain(|release| release.join(file).exists());
+    releases
 }
 
 fn datagrams(release: &Path) -> Vec<Opened> {
@@ -47,7 +53,7 @@ fn decode_both_ways<T: serde::Serialize + serde::de::DeserializeOwned>(stored: &
 
 #[test]
 fn released_keyrings_have_the_same_keys() {
-    for release in lab::samples::releases() {
+    for release in releases_with("signing-keyring") {
         let [signing, verify_only] =
             ["signing-keyring", "verify-only-keyring"].map(|name| keyring(&release, name));
         assert!(
@@ -66,7 +72,7 @@ fn released_keyrings_have_the_same_keys() {
 
 #[test]
 fn released_datagrams_have_the_same_meaning_in_both_directions() {
-    for release in lab::samples::releases() {
+    for release in releases_with("datagrams") {
         let datagrams = datagrams(&release);
         assert!(datagrams.iter().map(|datagram| datagram.kind).eq(Kind::ALL));
         let body = |place: usize| Header::split(&datagrams[place].plaintext).unwrap().1;
@@ -122,7 +128,7 @@ fn missing_fields_new_fields_and_unknown_states_reject_no_record() {
 
 #[test]
 fn the_largest_messages_are_valid_and_fit_into_a_datagram() {
-    const ROOM_FOR_NEW_FIELDS: usize = 15;
+    const ROOM_FOR_NEW_FIELDS: usize = 8;
     let address: SocketAddr = "[fd00::1]:65535".parse().unwrap();
     let observation = Observation {
         endpoint: EndpointTag(1),
@@ -151,6 +157,7 @@ fn the_largest_messages_are_valid_and_fit_into_a_datagram() {
         lasts_s: u32::MAX,
         age_s: u32::MAX,
     };
+    record.pause_giver = u32::MAX;
     record.reason = "r".repeat(MAX_REASON_BYTES);
     record.keys = keyring.key_ids().repeat(MAX_KEYS);
     record.observations = vec![observation; MAX_OBSERVATIONS];
@@ -201,7 +208,7 @@ fn the_largest_messages_are_valid_and_fit_into_a_datagram() {
 async fn record_samples() {
     let release = Path::new("tests/samples").join(env!("CARGO_PKG_VERSION"));
     // The samples of a release never change.
-    if !release.exists() || release.join("datagrams").exists() {
+    if !release.join("signing-keyring").exists() || release.join("datagrams").exists() {
         return;
     }
     let mut lan = Lan::new();

@@ -229,7 +229,14 @@ struct Node {
 }
 
 impl Node {
+    /// Without those about silent nodes.
     fn events(&self) -> Vec<String> {
+        let mut events = self.all_events();
+        events.retain(|text| !text.contains(" heard "));
+        events
+    }
+
+    fn all_events(&self) -> Vec<String> {
         self.gossip
             .journal(|entries| entries.iter().map(ToString::to_string).collect())
     }

@@ -337,9 +337,35 @@ async fn an_order_that_a_node_hears_late_has_the_time_at_which_it_was_given() {
         ["resets are paused for 60 min", "resets are resumed"]
     );
     control_plane[0].gossip.journal(|entries| {
-        for (entry, expected) in entries.iter().zip([120, 50]) {
+        let orders = entries.iter().filter(|entry| ["paused", "resumed"].contains(&entry.kind()));
+        for (entry, expected) in orders.zip([120, 50]) {
             let age = entry.began.elapsed();
             assert!(age.abs_diff(secs(expected)) <= secs(3), "{age:?}");
         }
     });
+}
+
+#[tokio::test(crate = "lab::virtual_time")]
+async fn the_events_name_who_has_paused_and_who_has_overruled_that() {
+    let lan = Lan::new();
+    let (control_plane, _worker) = lan.cluster().await;
+    lan.cut_off(&[3]);
+    for (host, seconds) in [(2, 2 * HOUR), (3, 5)] {
+        let node = &control_plane[usize::from(host) - 1];
+        node.pause.send_modify(|pause| {
+            pause.give(Instant::now(), 0, seconds);
+            pause.giver = crate::engine::Endpoint::from(SocketAddr::new(at(host).ip(), 6443))
+                .tag()
+                .0;
+        });
+        node.gossip.follow_pause();
+        sleep(secs(10)).await;
+    }
+    lan.cut_off(&[]);
+    sleep(secs(30)).await;
+    let expected = [
+        "resets are paused for 2 h, by order of node-2",
+        "the pause is overruled, by order of node-3",
+    ];
+    assert_eq!(control_plane[0].events(), expected);
 }

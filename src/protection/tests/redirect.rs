@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::engine::Routing;
+use crate::protection::redirect::{End, HeartbeatSchedule, RedirectState, Situation};
 use crate::protection::redirect::{HEARTBEAT_INTERVAL, REDIRECT_HOLD_DOWN};
-use crate::protection::redirect::{HeartbeatSchedule, RedirectState, Situation};
 
 /// A worker with one apiserver and a load balancer, and one redirect.
 struct Node {
@@ -221,4 +221,32 @@ fn a_full_agent_takes_its_clients_back_when_the_load_balancer_fails() {
     node.harness.set(LOAD_BALANCER, Server::Silent);
     assert_eq!(node.state_after(secs(6)), RedirectState::Active);
     assert_eq!(node.run_for(secs(30)).len(), 60);
+}
+
+#[test]
+fn the_end_of_a_redirect_has_its_cause() {
+    let cause_after = |fault: fn(&mut Node)| {
+        let mut node = Node::host();
+        node.run_until(Server::Status(200), RedirectState::Active);
+        fault(&mut node);
+        for _ in 0..60 {
+            let before = node.schedule.state();
+            node.harness.run_for(HEARTBEAT_INTERVAL);
+            node.tick(&node.harness.routing().clone());
+            if node.schedule.has_expired() {
+                return Some(node.schedule.cause_of_end(before));
+            }
+        }
+        None
+    };
+    let without_apiserver = End::OnPurpose(RedirectState::NoApiserver);
+    assert_eq!(
+        cause_after(|node| node.harness.set(1, Server::Silent)),
+        Some(without_apiserver)
+    );
+    assert_eq!(
+        cause_after(|node| node.has_rules = false),
+        Some(End::Undelivered)
+    );
+    assert_eq!(cause_after(|_| {}), None);
 }

@@ -50,6 +50,7 @@ impl Program {
 
     /// Restarts the program if it is running. Returns without waiting for it to become ready.
     pub(super) fn restart(self) -> Result<()> {
+        print_error(&format!("restarting {}", self.name()));
         if self == Program::Kubelet {
             return restart_kubelet();
         }

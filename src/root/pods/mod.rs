@@ -24,6 +24,7 @@ use crate::agent::process::root_link::AgentReport;
 use crate::config::Config;
 use crate::world::real::uptime;
 
+mod names;
 mod namespace;
 mod network;
 mod plan;

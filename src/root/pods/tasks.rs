@@ -12,11 +12,11 @@ use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::info;
 
-use super::namespace;
 use super::network::Obstacle;
 use super::plan::SteeringPlan;
 use super::planner::Planner;
 use super::pod::{POD_SEARCH_INTERVAL, Pod, VisitOutcome};
+use super::{names, namespace};
 use crate::admin::status::PodStatus;
 use crate::protection::verdict::Finding;
 use crate::support::text::printable;
@@ -35,6 +35,8 @@ pub(super) struct Tasks {
     /// Only the outcomes that differ from the pod's last one.
     outcomes: mpsc::Receiver<(Name, VisitOutcome)>,
     resets: u64,
+    /// Read at the first reset since a pod was found.
+    names: Option<BTreeMap<String, String>>,
 }
 
 struct PodTask {
@@ -53,6 +55,7 @@ impl Tasks {
             visited,
             outcomes,
             resets: 0,
+            names: None,
         }
     }
 
@@ -64,6 +67,7 @@ impl Tasks {
         self.pods.retain(|name, _| names.contains(name));
         for name in names {
             self.pods.entry(name).or_insert_with_key(|name| {
+                self.names = None;
                 let (plans, expiry) = (planner.plan.subscribe(), planner.expiry.subscribe());
                 let (renewed, steered_until) = watch::channel(Instant::now());
                 let visits =
@@ -85,7 +89,11 @@ impl Tasks {
         self.resets += outcome.resets;
         if outcome.resets > 0 {
             let (pod, count) = (describe(&name, outcome.address), outcome.resets);
+            let names = self
+                .names
+                .get_or_insert_with(|| names::read(names::DIRECTORY.as_ref()));
             info!(
+                name = name.as_ref().and_then(|network| names.get(network)),
                 connections = count,
                 "reset connections of {}",
                 printable(&pod)

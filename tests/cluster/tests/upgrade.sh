@@ -109,7 +109,7 @@ pause_and_events() {
     each "$protected" is_protected
     before=$(count_events connected $workers)
     on "$victim" 'pkill -STOP -x kube-apiserver; sleep 9; pkill -CONT -x kube-apiserver'
-    within 30 prints "of 5 nodes stayed on $victim \(dead\), because of the pause" events
+    within 30 prints "nodes stayed on $victim \(dead\), because of the pause" events
     [[ $(count_events connected $workers) == "$before" ]]
     prints 'Resets are paused' on cp-3 prismesh status --cluster
     follow cp-2 incidents#end-a-pause
@@ -117,7 +117,7 @@ pause_and_events() {
     sleep 30
     recover
     hang
-    within 30 prints "resumed.* of 5 nodes left $victim \(dead\): .* in pods" events
+    within 30 prints "resumed.* nodes left $victim \(dead\): .* in pods" events
     output_of cp-1 incidents#see-what-happened
 }
 

@@ -114,7 +114,7 @@ async fn a_pause_spares_the_clients_of_a_hung_apiserver_and_the_events_tell_all(
         succeeded && text.contains("resumed on 4 of 4 nodes"),
         "{text}"
     );
-    let left = "4 of 4 nodes left cp-2 (dead): 1 connection (reported)";
+    let left = "4 nodes left cp-2 (dead): 1 connection (reported)";
     wait_for(&cluster, &["events"], left).await?;
     cluster.end(Target::Apiserver(1), Fault::Suspended)?;
     wait_for(
@@ -134,6 +134,16 @@ async fn a_pause_spares_the_clients_of_a_hung_apiserver_and_the_events_tell_all(
     ensure!(
         eviction["nodes"]["names"] == serde_json::json!(["cp-1", "cp-2", "worker-1", "worker-2"])
     );
+
+    // The file has what no node would report again.
+    let file = cluster.lab.path("cp-1-state/events.json");
+    let is_saved =
+        async || fs::read_to_string(&file).is_ok_and(|text| text.contains(r#""seen":"ready""#));
+    wait_until("the events are saved", START_TIMEOUT, is_saved).await?;
+    cluster.spawn(Target::Node(0))?;
+    for saved in ["cp-2 is ready again", "paused for 3 h, by order of cp-1"] {
+        wait_for(&cluster, &["events"], saved).await?;
+    }
     let (succeeded, text) = ask(&cluster, 2, &["events"])?;
     ensure!(
         !succeeded && text.contains("ask a control-plane node"),

@@ -218,7 +218,9 @@ fn the_redirect_ends_without_apiservers_and_returns_with_them() {
         // clients wait for `CLIENT_WAIT_TIMEOUT`, before the redirect expires.
         let limit = CLIENT_WAIT_TIMEOUT + secs(4);
         for agent in cluster.cluster.nodes.iter().flat_map(|node| &node.agent) {
-            agent.wait_for_log(&["has expired"], limit).await?;
+            agent
+                .wait_for_log(&["has ended", "no apiserver answers"], limit)
+                .await?;
         }
         // Kill the load balancer, so that the watches can only come back through the redirect.
         cluster.cluster.begin(Target::LoadBalancer, Fault::Killed)?;

@@ -1,5 +1,9 @@
 //! A control-plane node measures the CPU of its apiserver, and the other nodes show its figures.
 
+use std::fs;
+use std::path::Path;
+
+use lab::process::command;
 use lab::quota::Quota;
 
 use crate::support::gossip_cluster::GossipCluster;
@@ -40,5 +44,56 @@ async fn a_worker_shows_the_load_of_a_busy_apiserver_and_what_its_quota_leaves()
     );
     let log = cluster.control_plane.log();
     ensure!(log.contains(&measured), "{log}");
+    Ok(())
+}
+
+/// The cgroups of kubeadm on a node with two cores, and their weights.
+const KUBEADM: [(&str, u32); 5] = [
+    ("service.slice", 100),
+    ("kubepods.slice", 79),
+    ("kubepods.slice/besteffort", 1),
+    ("kubepods.slice/burstable", 26),
+    ("kubepods.slice/burstable/apiserver", 10),
+];
+
+#[tokio::test]
+#[ignore = "changes the root cgroup, so only in a virtual machine: .ci/run kernel"]
+async fn in_a_guest_spare_cpu_is_what_the_weights_guarantee() -> Result<()> {
+    let root = Path::new("/sys/fs/cgroup");
+    for (cgroup, weight) in KUBEADM {
+        let directory = root.join(cgroup);
+        fs::write(directory.with_file_name("cgroup.subtree_control"), "+cpu")?;
+        fs::create_dir(&directory)?;
+        fs::write(directory.join("cpu.weight"), weight.to_string())?;
+    }
+    let enter = |cgroup: &str, process: &Process| {
+        fs::write(
+            root.join(cgroup).join("cgroup.procs"),
+            process.pid().to_string(),
+        )
+    };
+    let env = TestEnv::new().await?;
+    env.create_keyring()?;
+    let apiserver = env.start_apiserver(11).await?;
+    enter(KUBEADM[4].0, &apiserver)?;
+    let cluster = GossipCluster::around(env, apiserver).await?;
+
+    let (mut hogs, cpus) = (Vec::new(), std::thread::available_parallelism()?.get());
+    for number in 0..cpus {
+        let mut hog = command("awk");
+        hog.arg("BEGIN { while (1) {} }");
+        hogs.push(Process::start(
+            &format!("hog-{number}"),
+            cluster.env.dir(),
+            hog,
+        )?);
+    }
+    // No CPU is idle. A pod without requests yields nearly all, and a service 79 of 179 parts.
+    for (cgroup, expected) in [(KUBEADM[2].0, 0.8..1.0), (KUBEADM[0].0, 0.35..0.5)] {
+        hogs.iter().try_for_each(|hog| enter(cgroup, hog))?;
+        sleep(secs(6)).await;
+        let share = cluster.control_plane.metric(SPARE).await? / cpus as f64;
+        ensure!(expected.contains(&share), "{share} beside {cgroup}");
+    }
     Ok(())
 }

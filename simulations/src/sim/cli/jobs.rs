@@ -1,7 +1,7 @@
 //! Runs jobs in child processes. Only the first run of a process is repeatable, and a run that
 //! hangs must not block the others.
 
-use std::io::IsTerminal as _;
+use std::io::{IsTerminal as _, Write as _};
 use std::num::NonZero;
 use std::ops::Range;
 use std::process::Stdio;
@@ -10,12 +10,13 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use futures_util::future::{try_join, try_join_all};
 use serde::{Deserialize, Serialize};
-use tokio::io::AsyncWriteExt as _;
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::Command;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tracing_subscriber::EnvFilter;
 
+use super::progress::Progress;
 use crate::sim::judge::{Figures, Record, Verdict};
 use crate::sim::model::mutator::Mutator;
 use crate::sim::plan::Plan;
@@ -57,6 +58,7 @@ pub(super) struct Runner {
     mutator: Option<Mutator>,
     timeout: Duration,
     cores: Semaphore,
+    pub(super) progress: Progress,
 }
 
 impl Runner {
@@ -67,7 +69,13 @@ impl Runner {
             mutator: options.mutator,
             timeout: Duration::from_secs(options.timeout),
             cores: Semaphore::new(std::thread::available_parallelism().map_or(2, NonZero::get)),
+            progress: Progress::new(),
         }
+    }
+
+    /// Makes the progress bar wait for [`Runner::compare`] of this plan.
+    pub(super) fn expect(&self, plan: &Plan) {
+        self.progress.expect(plan, self.seeds.clone().count());
     }
 
     /// Runs a plan with each seed, with and without prismesh.
@@ -127,20 +135,36 @@ impl Runner {
         let mut input = child.stdin.take().context("the input of a run")?;
         input.write_all(&serde_json::to_vec(&job)?).await?;
         drop(input);
-        let output = timeout(self.timeout, child.wait_with_output()).await;
-        let output = output
+        let output = child.stdout.take().context("the output of a run")?;
+        let agents = if has_prismesh {
+            plan.cluster.expand().len()
+        } else {
+            0
+        };
+        let read = async {
+            let (mut lines, mut outcome) = (BufReader::new(output).lines(), String::new());
+            while let Some(line) = lines.next_line().await? {
+                if line.is_empty() {
+                    self.progress.advance(agents);
+                }
+                outcome = line;
+            }
+            anyhow::Ok((child.wait().await?, outcome))
+        };
+        let (status, outcome) = timeout(self.timeout, read)
+            .await
             .ok()
             .with_context(|| format!("seed {seed}: not finished after {:?}", self.timeout))??;
         ensure!(
-            output.status.success(),
-            "seed {seed}: the run has failed ({})",
-            output.status
+            status.success(),
+            "seed {seed}: the run has failed ({status})"
         );
-        Ok(serde_json::from_slice(&output.stdout)?)
+        Ok(serde_json::from_str(&outcome)?)
     }
 }
 
-/// The child's part: reads a job from standard input, and writes its outcome to standard output.
+/// The child's part: reads a job from standard input, and writes an empty line for each simulated second, and
+/// then its outcome.
 pub(super) fn run_job() -> Result<()> {
     rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))?;
     // Make any panic fatal. Otherwise it would end only one task, and the bug could go unnoticed.
@@ -157,7 +181,7 @@ pub(super) fn run_job() -> Result<()> {
             .init();
     }
     let job: Job = serde_json::from_reader(std::io::stdin().lock())?;
-    let (history, log) = play::run(&job)?;
+    let (history, log) = play::run(&job, || _ = writeln!(std::io::stdout()))?;
     let record = Record::new(&job.plan, history, log)?;
     let outcome = Outcome {
         figures: Figures::of(&record),

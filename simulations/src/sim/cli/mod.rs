@@ -16,6 +16,7 @@ use crate::sim::report::page;
 use jobs::{RunOptions, Runner};
 
 mod jobs;
+mod progress;
 mod sweep;
 
 /// Subcommands that simulate clusters.
@@ -131,7 +132,9 @@ async fn run(source: &Source, runner: &Runner, html: Option<&Path>) -> Result<bo
     for step in &plan.steps {
         print(&format!("  {}: {}", step.time_in_words(), step.fault));
     }
+    runner.expect(&plan);
     let report = runner.compare(&name, &plan).await?;
+    runner.progress.finish();
     format!("\n{report}").trim_end().lines().for_each(print);
     if let Some(file) = html {
         std::fs::write(file, page::render(&title, &plan, &report))
@@ -142,6 +145,8 @@ async fn run(source: &Source, runner: &Runner, html: Option<&Path>) -> Result<bo
 
 async fn shrink(source: &Source, runner: &Runner, promise: Option<usize>) -> Result<bool> {
     let (name, mut plan) = source.read()?;
+    // The number of runs is unknown.
+    runner.progress.finish();
     let violation = async |plan: &Plan, wanted: Option<usize>| {
         let report = runner.compare(&name, plan).await?;
         let found = match wanted {

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use anyhow::{Context as _, Result};
 use futures_util::{StreamExt as _, stream};
 
+use super::Source;
 use super::jobs::{RunOptions, Runner};
-use super::{Source, print};
 
 /// Plans that are under way at once. Their runs share the cores.
 const PLANS_AT_ONCE: usize = 16;
@@ -36,6 +36,8 @@ impl Sweep {
             .map(|source| source.read())
             .collect::<Result<Vec<_>>>()?;
         let runner = &Runner::new(&self.options);
+        plans.iter().for_each(|(_, plan)| runner.expect(plan));
+        let print = |line: &str| runner.progress.hidden(|| super::print(line));
         let runs = plans
             .iter()
             .map(|(name, plan)| async move { (name, runner.compare(name, plan).await) });

@@ -29,11 +29,11 @@ pub(crate) struct Job {
     pub(crate) mutator: Option<Mutator>,
 }
 
-/// Runs a job. The same job always gives the same result.
+/// Runs a job, and calls `tick` after each simulated second. The same job always gives the same result.
 ///
 /// # Panics
 /// If the process has run a job before, which may have left state in libraries.
-pub(crate) fn run(job: &Job) -> Result<(History, Log)> {
+pub(crate) fn run(job: &Job, tick: fn()) -> Result<(History, Log)> {
     static HAS_RUN: AtomicBool = AtomicBool::new(false);
     assert!(
         !HAS_RUN.swap(true, Ordering::Relaxed),
@@ -50,7 +50,7 @@ pub(crate) fn run(job: &Job) -> Result<(History, Log)> {
                 .enable_time()
                 .start_paused(true)
                 .build()?;
-            let result = runtime.block_on(play(&job));
+            let result = runtime.block_on(play(&job, tick));
             // Closing the connections of thousands of agents one by one would take minutes.
             std::mem::forget(runtime);
             result
@@ -60,7 +60,7 @@ pub(crate) fn run(job: &Job) -> Result<(History, Log)> {
         .map_err(|_| anyhow!("the simulation panicked"))?
 }
 
-async fn play(job: &Job) -> Result<(History, Log)> {
+async fn play(job: &Job, tick: fn()) -> Result<(History, Log)> {
     let mut cluster = LiveCluster::start(job)?;
     // At the same moment, steps end before others begin.
     let mut timeline = Vec::new();
@@ -73,11 +73,19 @@ async fn play(job: &Job) -> Result<(History, Log)> {
     }
     timeline.retain(|(at, ..)| *at < job.plan.lasts);
     timeline.sort_unstable();
+    let mut seconds = (1_000..=job.plan.lasts).step_by(1_000).peekable();
+    let mut run_until = async |end| {
+        while let Some(at) = seconds.next_if(|at| *at <= end) {
+            cluster.sim.until(at).await;
+            tick();
+        }
+        cluster.sim.until(end).await;
+    };
     for (at, begins, id) in timeline {
-        cluster.sim.until(at).await;
+        run_until(at).await;
         faults::apply(&cluster, &job.plan, id, begins)?;
     }
-    cluster.sim.until(job.plan.lasts).await;
+    run_until(job.plan.lasts).await;
     if let Some(ended) = cluster.services.try_join_next() {
         ended.context("an agent's service panicked")??;
     }

@@ -1,5 +1,7 @@
 //! The columns of the cluster view: one for each apiserver, and one for the load balancer.
 
+use std::time::Duration;
+
 use crate::engine::event::HealthState;
 use crate::engine::{Endpoint, Explanation};
 
@@ -12,6 +14,8 @@ pub(super) struct Column<'a> {
     /// This node's view of the healthiest address in `endpoints`, preferably one that the Service
     /// lists; [`None`] if this node uses none of them.
     pub(super) best: Option<&'a Explanation>,
+    /// See `Timeline::returning_fault`.
+    pub(super) returning_fault: Option<(usize, Duration)>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -10,6 +10,7 @@ use crate::engine::event::HealthState;
 use crate::engine::policy::MAX_OBSERVATIONS;
 use crate::gossip::{Peer, Survey};
 use crate::protection::verdict::Level;
+use crate::support::text::duration;
 
 /// A property by which nodes are grouped, so that each group gets one message. The messages appear
 /// in the order of the variants.
@@ -29,6 +30,8 @@ enum Trait {
     OtherVersion,
     OtherKeys,
     HoldsEvictions,
+    LacksPods,
+    LacksControlPlane,
     /// The nodes have not confirmed this node's order to pause or resume.
     OtherOrder,
 }
@@ -82,9 +85,11 @@ impl<'a> Findings<'a> {
         if ready == 1 {
             add(Trait::OneApiserver);
         }
-        if ready > 0 {
+        // The table shows this node's states, so it counts also if it is cut off from all apiservers.
+        if ready > 0 || std::ptr::eq(record, self.survey.own) {
             votes.for_each(|(place, is_ready)| add(Trait::Finds(place, is_ready)));
-        } else if record.verdict == Some(Level::Protected) {
+        }
+        if ready == 0 && record.verdict == Some(Level::Protected) {
             // The node sees no ready apiserver, but still calls itself `protected`. The check of
             // verdicts below would miss this node, so report it here.
             add(Trait::NoApiserver);
@@ -107,9 +112,15 @@ impl<'a> Findings<'a> {
         if record.holds_evictions {
             add(Trait::HoldsEvictions);
         }
+        if record.lacks_pods {
+            add(Trait::LacksPods);
+        }
+        if record.lacks_control_plane {
+            add(Trait::LacksControlPlane);
+        }
         // A node that has never heard of a pause need not hear of its end.
         let generation = record.pause.generation;
-        if generation != self.survey.own.pause.generation
+        if generation < self.survey.own.pause.generation
             && (self.survey.is_paused || generation > 0)
         {
             let group = self.groups.entry(Trait::OtherOrder).or_default();
@@ -137,7 +148,10 @@ impl<'a> Findings<'a> {
             Some(ClusterFinding {
                 kind: match reason {
                     Trait::WorkerAway => FindingKind::Absence,
-                    Trait::HoldsEvictions | Trait::OtherOrder => FindingKind::Note,
+                    Trait::HoldsEvictions
+                    | Trait::LacksPods
+                    | Trait::LacksControlPlane
+                    | Trait::OtherOrder => FindingKind::Note,
                     _ => FindingKind::Problem,
                 },
                 text,
@@ -170,7 +184,18 @@ impl<'a> Findings<'a> {
                     "No gossip from the node of {name}, which the Service lists"
                 )))
             }
-            HealthState::Ready => None,
+            HealthState::Ready if best.is_slow && !column.is_load_balancer() => {
+                Some(ClusterFinding::problem(format!(
+                    "{name} is slow: many recent pings were late or lost"
+                )))
+            }
+            HealthState::Ready => {
+                let (count, quiet) = column.returning_fault?;
+                let ago = duration(quiet.as_secs_f64());
+                Some(ClusterFinding::problem(format!(
+                    "{name} has lately failed {count} times, last {ago} ago"
+                )))
+            }
             // The Service `kubernetes` no longer lists this apiserver, which has either failed or
             // been deleted on purpose. So use an `absence`: a finding that is no problem if the
             // operator's `--nodes N` equals the number of live nodes.
@@ -230,6 +255,10 @@ impl<'a> Findings<'a> {
             }
             Trait::OtherKeys => format!("Other keys than this node's on {nodes}"),
             Trait::HoldsEvictions => format!("`evict` is false on {nodes}"),
+            Trait::LacksPods => format!("Pods are not covered on {nodes}; see --pods"),
+            Trait::LacksControlPlane => {
+                format!("Control-plane components are not covered on {nodes}; see --control-plane")
+            }
             Trait::OtherOrder => {
                 format!("The last order to pause or resume is not confirmed by {nodes}")
             }

@@ -40,7 +40,12 @@ pub(super) fn build(
     }];
     nodes.extend(&survey.peers);
     remove_departed(&mut nodes, known);
-    let columns = columns(&nodes, known);
+    let mut columns = columns(&nodes, known);
+    for column in &mut columns {
+        column.returning_fault = column
+            .best
+            .and_then(|best| timeline.returning_fault(now, best.endpoint));
+    }
     let places: BTreeMap<EndpointTag, usize> = columns
         .iter()
         .enumerate()
@@ -171,6 +176,7 @@ fn columns<'a>(nodes: &[Peer<'_>], known: &'a [Explanation]) -> Vec<Column<'a>> 
             kind,
             endpoints,
             best,
+            returning_fault: None,
         }));
     };
     let from = |source| {

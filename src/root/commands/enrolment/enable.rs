@@ -11,7 +11,7 @@ use super::plan::{FileContents, Plan};
 use super::units::{self, AGENT, ROOT_SERVICE, systemctl};
 use super::{command, proof};
 use crate::protection::verdict::Level;
-use crate::report::output::{Failure, Text, print};
+use crate::report::output::{Failure, Text, print, print_error};
 use crate::root::commands::interruption::unless_interrupted;
 use crate::root::control_plane;
 use crate::root::node::state::{self, File, Writer, agent_status};
@@ -89,6 +89,7 @@ async fn carry_out(plan: &Plan, installation: &Installation, needs_restart: bool
         write(&plan.inputs()?, Account::of_agent()?).await?;
     }
     units::set_enabled(true)?;
+    print_error("starting the agent, and waiting for its verdict");
     // The agent's unit also starts the root service. On a restart, the new agent process inherits
     // the open connections.
     systemctl(&[if needs_restart { "restart" } else { "start" }, AGENT])?;
@@ -98,6 +99,7 @@ async fn carry_out(plan: &Plan, installation: &Installation, needs_restart: bool
         && let Some(server) = plan.control_plane_server()
         && !control_plane::point(&agent_status().await?, &server)?.is_empty()
     {
+        print_error("waiting for the verdict on the control plane's clients");
         verdict = proof::wait().await?;
     }
     let text = verdict.to_string();

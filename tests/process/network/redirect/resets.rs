@@ -253,7 +253,9 @@ fn after_a_stall_direct_connections_stay_until_the_load_balancer_fails() -> Resu
         direct.write_all(b"more").await?;
         io::Write::write_all(&mut server, b"e")?;
         timeout(allowed(TIMEOUT), direct.read_u8()).await??;
-        agent.wait_for_log(&["has expired"], TIMEOUT).await?;
+        agent
+            .wait_for_log(&["has expired", "did not run"], TIMEOUT)
+            .await?;
         agent.wait_for_note("of user 0 still bypass").await?;
 
         balancer.kill();

@@ -507,3 +507,72 @@ fn the_timeline_is_bounded_and_has_the_latest_change_first() {
         "cp-2 is suspect: its own node reports that it is down"
     );
 }
+
+#[test]
+fn a_node_that_is_cut_off_shows_what_the_others_use() {
+    let mut cluster = Cluster::new(2, 2);
+    cluster.nodes[1].away = Some(MINUTE);
+    cluster.set_state(0, NotReady);
+    cluster.known[1].state = Down;
+    cluster.nodes[0].record.observations[1].state = Down;
+    let view = cluster.view();
+    assert_eq!(
+        view.summary,
+        "0 of 2 apiservers ready here (1 elsewhere), 3 of 4 nodes live"
+    );
+    assert!(
+        view.findings
+            .iter()
+            .any(|finding| finding.text == "1 of 3 nodes cannot use cp-2")
+    );
+}
+
+#[test]
+fn a_fault_that_keeps_returning_is_a_problem_until_it_has_stayed_away() {
+    for (seconds_ago, all_right) in [
+        (&[40, 1][..], true),
+        (&[12, 8, 4], false),
+        (&[39, 35, 31], true),
+        (&[220, 160, 100], false),
+        (&[250, 190, 130], true),
+        (&[590, 20, 10], true),
+    ] {
+        let mut cluster = Cluster::new(2, 1);
+        for ago in seconds_ago {
+            let fault = Notice::HealthSettled {
+                endpoint: endpoint(1),
+                from: Ready,
+                to: Suspect,
+                reason: String::new(),
+                is_excused: false,
+            };
+            cluster
+                .timeline
+                .note(Moment::START + Duration::from_secs(600 - ago), fault);
+        }
+        assert_eq!(
+            cluster.view().expecting(Some(3)).all_right,
+            all_right,
+            "{seconds_ago:?}"
+        );
+    }
+    let mut cluster = Cluster::new(2, 1);
+    cluster.known[1].is_slow = true;
+    cluster.check(
+        false,
+        &["cp-2 is slow: many recent pings were late or lost []"],
+    );
+}
+
+#[test]
+fn notes_name_what_is_not_covered_but_no_order_that_this_node_lacks() {
+    let mut cluster = Cluster::new(2, 1);
+    cluster.nodes[1].record.lacks_control_plane = true;
+    cluster.nodes[2].record.lacks_pods = true;
+    cluster.nodes[2].record.pause.generation = 7;
+    let notes = [
+        "Pods are not covered on 1 node; see --pods [worker-1] reported",
+        "Control-plane components are not covered on 1 node; see --control-plane [cp-2]",
+    ];
+    cluster.check(true, &notes);
+}
