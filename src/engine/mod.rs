@@ -236,7 +236,7 @@ impl Engine {
             Event::Inherited(histories) => self.inherit(histories),
             Event::Ping(endpoint, event) => {
                 self.monitors
-                    .handle_ping_event(now, endpoint, event, &mut self.effects)
+                    .handle_ping_event(now, endpoint, event, &mut self.effects);
             }
             Event::ProbeFinished(probe) => {
                 if let Some(monitor) = self.monitors.all.get_mut(&probe.endpoint) {

@@ -402,10 +402,10 @@ impl Monitor {
         self.eviction = decision.wanted;
         self.held_by = decision.held_by;
         self.has_stranded_clients = decision.stay().is_some();
-        if decision.load.fits {
+        // A fit or a turn from a pause would let all nodes leave together at its end.
+        if decision.load.fits && decision.held_by.is_none() {
             self.strain.note_fit();
         }
-        // If turns passed during a pause, all nodes would leave together at its end.
         if let Some(share) = decision.load.turns
             && has_closed_interval
             && decision.held_by.is_none()

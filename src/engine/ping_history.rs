@@ -80,10 +80,13 @@ impl PingHistory {
     /// the endpoint responds to a ping or a dial, or when the ping connection closes.
     ///
     /// One silence, as in a boot or a freeze, is not slowness. So one that is long enough to pass for that
-    /// now counts as a single late interval.
+    /// now counts as a single late interval, unless it directly follows other late pings.
     pub(super) fn end_silence(&mut self) {
-        if self.unanswered >= FAULT_INTERVALS - 1 {
-            self.late = self.late & u32::MAX.unbounded_shl(self.unanswered) | 1;
+        let before = self.late.unbounded_shr(self.unanswered);
+        if self.unanswered >= FAULT_INTERVALS - 1 && count_last(before, FAULT_INTERVALS) == 0 {
+            let older = u32::MAX.unbounded_shl(self.unanswered);
+            self.late = self.late & older | 1;
+            self.delayed = self.delayed & older | 1;
         }
         self.unanswered = 0;
         self.unreachable = 0;

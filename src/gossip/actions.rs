@@ -32,7 +32,6 @@ label_values! {
         Rebalanced = "rebalanced",
         /// The agent has connected clients to the load balancer.
         FellBack = "fell_back",
-        /// Heartbeats were sent, and have not arrived.
         RedirectExpired = "redirect_expired",
         ResetBypassing = "reset_bypassing",
         ResetLost = "reset_lost",
@@ -50,6 +49,12 @@ label_values! {
         /// No node reports these two. A journal notes them for another node.
         Silent = "silent",
         Returned = "returned",
+    }
+}
+
+impl ActionKind {
+    pub(super) fn is_about_silence(self) -> bool {
+        matches!(self, ActionKind::Silent | ActionKind::Returned)
     }
 }
 

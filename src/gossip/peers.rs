@@ -1,6 +1,6 @@
 //! What a node knows of other nodes, as `peers`, the cluster view and `key rotate` show it.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -72,6 +72,8 @@ pub(crate) struct Survey<'a> {
     /// This agent has just started, so `peers` may lack nodes that have not contacted it yet.
     pub(crate) is_starting: bool,
     pub(crate) is_paused: bool,
+    /// The names of the apiservers from which nodes have just evicted connections because they were slow.
+    pub(crate) left_as_slow: BTreeSet<&'a str>,
     pub(crate) isolation: Option<&'a Finding>,
 }
 

@@ -318,13 +318,15 @@ impl GossipProtocol {
         owner.map_or(endpoint, |record| record.endpoints.first().copied())
     }
 
-    /// The name of the node that announces this endpoint, or else its address.
+    /// The name of the node that announces this endpoint, or did so, or else its address.
     fn name_of(&self, endpoint: Option<Endpoint>) -> String {
         let Some(endpoint) = endpoint else {
             return String::new();
         };
-        self.owner_of(|own| *own == endpoint)
-            .map_or_else(|| endpoint.to_string(), |record| record.name.clone())
+        let owner = self.owner_of(|own| *own == endpoint);
+        let name = owner.map(|record| record.name.as_str());
+        name.or_else(|| self.journal.former_name(endpoint))
+            .map_or_else(|| endpoint.to_string(), str::to_owned)
     }
 
     pub(super) fn set_keyring(&mut self, now: Instant, keyring: &Keyring) {
@@ -438,6 +440,7 @@ impl GossipProtocol {
             peers: peers::distinct(now, &self.own, members.chain(self.reporters.workers())),
             is_starting: now < self.started + interval + STARTING_MARGIN,
             is_paused: self.is_paused,
+            left_as_slow: self.journal.left_as_slow(now),
             isolation: self.isolation.current(),
         }
     }
@@ -498,7 +501,10 @@ impl GossipProtocol {
             return self.answer(opened.key, Kind::Referral, &referral);
         }
 
-        for action in std::mem::take(&mut report.record.actions) {
+        let mut actions = std::mem::take(&mut report.record.actions);
+        // Only this node can say whom it hears.
+        actions.retain(|action| !action.subject.kind.is_about_silence());
+        for action in actions {
             let server = self.name_of(action.subject.endpoint);
             self.journal
                 .add(now, &report.record, false, server, &action);

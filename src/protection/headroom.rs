@@ -10,6 +10,8 @@ use crate::engine::time::Moment;
 
 /// A shortage is reported once it has lasted this long.
 const WARNING_TIME: Duration = Duration::from_mins(10);
+/// A busy cluster lacks figures now and then. So long a gap does not restart that time.
+const LONGEST_GAP: Duration = Duration::from_mins(1);
 /// The idle CPU that reopening one watch in time needs: see docs/reference/LIMITS.md.
 const CORES_PER_WATCH: f64 = 0.001;
 /// No agent can count watches. kubelet, kube-proxy and a CNI's agent have about this many on a small node.
@@ -54,18 +56,23 @@ impl Headroom {
 
 #[derive(Debug, Default)]
 pub(crate) struct Shortage {
-    since: Option<Moment>,
+    /// When it was first and last seen.
+    seen: Option<(Moment, Moment)>,
 }
 
 impl Shortage {
-    /// Returns the warning, if CPU has been missing in all calls of the last ten minutes.
+    /// Returns the warning, if CPU has been missing in all figures of the last ten minutes.
     pub(crate) fn update(&mut self, now: Moment, headroom: Option<Headroom>) -> Option<String> {
-        let Some(Headroom { apiserver, cores }) = headroom.filter(|headroom| headroom.cores < 0.0)
-        else {
-            self.since = None;
+        let Headroom { apiserver, cores } = headroom?;
+        if cores >= 0.0 {
+            self.seen = None;
             return None;
+        }
+        let since = match self.seen {
+            Some((first, last)) if now.since(last) <= LONGEST_GAP => first,
+            _ => now,
         };
-        let since = *self.since.get_or_insert(now);
+        self.seen = Some((since, now));
         (now.since(since) >= WARNING_TIME).then(|| {
             let missing = (-100.0 * cores).ceil() / 100.0;
             format!("the other apiservers lack {missing:.2} cores for a failover from {apiserver}")
@@ -142,21 +149,20 @@ mod tests {
     #[test]
     fn the_warning_needs_ten_minutes_without_a_break() {
         let [short, ample] = [0.2, 2.0].map(|spare| Headroom::of(&cluster(&[(0.8, spare); 3]), 0));
-        let mut shortage = Shortage::default();
-        for (minute, headroom, warns) in [
-            (0, short, false),
-            (9, ample, false),
-            (10, short, false),
-            (19, short, false),
-            (20, short, true),
-            (21, None, false),
+        for (break_seconds, in_break, first_warning) in [
+            (1, short, 600),
+            (1, ample, 901),
+            (30, None, 600),
+            (90, None, 990),
         ] {
-            let warning = shortage.update(Moment::START + Duration::from_mins(minute), headroom);
-            assert_eq!(
-                warning.is_some_and(|text| text.contains("lack 0.4")),
-                warns,
-                "{minute}"
-            );
+            let mut shortage = Shortage::default();
+            let found = (0..1_200).find_map(|second| {
+                let is_break = (300..300 + break_seconds).contains(&second);
+                let now = Moment::START + Duration::from_secs(second);
+                let warning = shortage.update(now, if is_break { in_break } else { short })?;
+                Some((second, warning.contains("lack 0.4")))
+            });
+            assert_eq!(found, Some((first_warning, true)), "{in_break:?}");
         }
     }
 }

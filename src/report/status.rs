@@ -183,7 +183,7 @@ fn sources(upstream: &Explanation) -> String {
 }
 
 /// The name of the control-plane node whose apiserver has this address.
-fn node_of(status: &admin::Status, addr: SocketAddr) -> Option<&String> {
+pub(crate) fn node_of(status: &admin::Status, addr: SocketAddr) -> Option<&String> {
     let is_own = |upstream: &Explanation| {
         upstream.endpoint.addr() == addr && upstream.sources.contains(&Source::Local)
     };

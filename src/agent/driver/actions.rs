@@ -56,7 +56,7 @@ pub(super) fn record(notice: &Notice, config: &Config, gossip: &Gossip) {
         },
         Notice::ClientsStay {
             endpoint,
-            connections,
+            connections: connections @ 1..,
             ..
         } => (ActionKind::Stayed, endpoint, None, connections),
         Notice::FellBack { connections } => {

@@ -241,11 +241,12 @@ impl Heartbeat {
 
 fn report_end(shared: &SharedState, address: SocketAddr, cause: End) {
     let (kind, reason) = match cause {
+        End::OnPurpose(RedirectState::NoListener) => {
+            (ActionKind::RedirectExpired, "the agent did not listen")
+        }
         End::OnPurpose(state) => {
-            info!(
-                "the redirect has ended: {}",
-                RedirectStatus { address, state }
-            );
+            let status = RedirectStatus { address, state };
+            info!("the redirect of {address} has ended: {status}");
             return match state {
                 RedirectState::NoApiserver => shared.record(ActionKind::NoApiserver, 0),
                 RedirectState::NoCapacity => shared.record(ActionKind::NoCapacity, 0),

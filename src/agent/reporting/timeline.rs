@@ -10,8 +10,10 @@ const MAX_CHANGES: usize = 32;
 /// A fault keeps returning if it has come this often, with gaps of at most [`MAX_GAP`].
 const RETURNS: usize = 3;
 const MAX_GAP: Duration = Duration::from_mins(5);
-/// Such a fault has stayed away after twice its longest gap, and at least this time.
+/// Such a fault has stayed away after twice its longest gap, within these limits. The upper one is below the
+/// default timeout of `status --wait`, which an upgrade with several restarts must pass.
 const MIN_QUIET_TIME: Duration = Duration::from_secs(30);
+const MAX_QUIET_TIME: Duration = Duration::from_secs(90);
 
 #[derive(Debug, Default)]
 pub(crate) struct Timeline {
@@ -65,13 +67,11 @@ impl Timeline {
         endpoint: Endpoint,
     ) -> Option<(usize, Duration)> {
         let faults = self.faults.get(&endpoint)?;
-        let gaps = faults
-            .get(..RETURNS)?
-            .windows(2)
-            .map(|pair| pair[0].since(pair[1]));
-        let longest = gaps.max().filter(|gap| *gap <= MAX_GAP)?;
-        let quiet = now.since(faults[0]);
-        (quiet < MIN_QUIET_TIME.max(2 * longest)).then_some((faults.len(), quiet))
+        let gaps = faults.windows(2).map(|pair| pair[0].since(pair[1]));
+        let gaps: Vec<_> = gaps.take_while(|gap| *gap <= MAX_GAP).collect();
+        let needed = (2 * *gaps.iter().max()?).clamp(MIN_QUIET_TIME, MAX_QUIET_TIME);
+        let (count, quiet) = (gaps.len() + 1, now.since(faults[0]));
+        (count >= RETURNS && quiet < needed).then_some((count, quiet))
     }
 
     pub(crate) fn forget(&mut self, endpoint: Endpoint) {

@@ -74,7 +74,7 @@ impl EventFile {
             Ok(Err(error)) => warn!(%path, "the saved events are ignored: the file {error}"),
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             Err(error) if is_about_file(error) => {
-                warn!(%path, %error, "the saved events are ignored")
+                warn!(%path, %error, "the saved events are ignored");
             }
             Err(error) => {
                 warn!(%path, %error, "cannot read the saved events yet");

@@ -189,6 +189,22 @@ fn an_apiserver_that_boots_or_wakes_is_not_slow() {
 }
 
 #[test]
+fn an_apiserver_that_has_woken_can_take_the_clients_of_a_saturated_one() {
+    let mut node = node_with(1, [IDLE; 3]);
+    node.servers = [(apiserver(1), Server::Hung), (apiserver(3), Server::Silent)].into();
+    play(&mut node, [IDLE, IDLE, None], 8);
+    node.announce(1, ApiserverState::NoAnswer);
+    play(&mut node, [IDLE, IDLE, None], 4);
+    node.set(1, Server::Status(200));
+    play(&mut node, [IDLE, IDLE, None], 3);
+    node.announce(1, ApiserverState::Ready);
+    play(&mut node, [IDLE, IDLE, None], 40);
+    node.set(2, LATE);
+    play(&mut node, [IDLE, FULL, None], FAILOVER_TIME.as_secs());
+    assert!(has_left(&node, 2));
+}
+
+#[test]
 fn a_slow_apiserver_keeps_its_figures_when_its_record_expires() {
     let mut node = node_with(1, [FULL; 3]);
     node.set(1, LATE);
@@ -272,6 +288,16 @@ fn an_eviction_that_a_pause_has_held_back_refuses_no_later_failover() {
     node.set(2, LATE);
     play(&mut node, [IDLE, FULL, None], FAILOVER_TIME.as_secs());
     assert_eq!((has_left(&node, 1), has_left(&node, 2)), (false, true));
+}
+
+#[test]
+fn room_that_was_lost_during_a_pause_does_not_count_after_it() {
+    let mut node = node_with(1, [FULL, IDLE, IDLE]);
+    node.handle(Event::PausedUntil(node.now + secs(30)));
+    node.set(1, LATE);
+    play(&mut node, [FULL, IDLE, IDLE], 15);
+    play(&mut node, [FULL; 3], 30);
+    assert!(!has_left(&node, 1));
 }
 
 #[test]

@@ -95,7 +95,7 @@ pub(crate) struct Entry {
     pub(crate) topic: Topic,
     /// The name of the apiserver's node, or else the endpoint's address; empty without an endpoint.
     pub(crate) server: String,
-    /// The endpoint that this node has seen.
+    /// One address of that server.
     pub(super) endpoint: Option<Endpoint>,
     pub(crate) is_load_balancer: bool,
     /// The node that has ordered a pause or its end.
@@ -103,6 +103,8 @@ pub(crate) struct Entry {
     pub(crate) began: Instant,
     /// When the last of its actions began.
     pub(crate) latest: Instant,
+    /// When its counts last grew, as far as the age of their action allows.
+    pub(super) grown: Instant,
     /// It began before this journal, so nodes that have restarted since are missing.
     pub(super) is_partial: bool,
     /// A node that was silent then has not returned to report.
@@ -127,6 +129,7 @@ impl Entry {
             ordered_by: None,
             began,
             latest: began,
+            grown: began,
             is_partial: true,
             awaits_nodes: false,
             own: None,
@@ -163,8 +166,7 @@ impl Entry {
     }
 
     pub(super) fn is_about_silence(&self) -> bool {
-        let is_silence = |kind| matches!(kind, ActionKind::Silent | ActionKind::Returned);
-        matches!(self.topic, Topic::Done(subject) if is_silence(subject.kind))
+        matches!(self.topic, Topic::Done(subject) if subject.kind.is_about_silence())
     }
 
     /// Keeps only the sums of the other nodes.

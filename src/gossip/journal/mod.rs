@@ -18,6 +18,7 @@ use super::actions::{Action, ActionKind, LONGEST_ACTION, RETENTION, Subject};
 use super::message::Record;
 use super::peers::Peer;
 use crate::engine::Endpoint;
+use crate::engine::event::ResetReason;
 
 mod entry;
 mod saved;
@@ -31,6 +32,12 @@ const MAX_SHARES: usize = 100_000;
 const SETTLING_TIME: Duration = Duration::from_secs(10);
 /// A restarted agent finds the time of an event again within this, because ages are rounded.
 const AGE_TOLERANCE: Duration = Duration::from_secs(5);
+/// A restarted agent has checked all endpoints within this time.
+const STARTING_TIME: Duration = Duration::from_mins(1);
+/// The limit for silent nodes that gossip has forgotten.
+const MAX_FORGOTTEN: usize = 5_000;
+/// Evictions from a slow apiserver count as going on for this long.
+const SLOW_TIME: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
 pub(crate) struct Journal {
@@ -53,8 +60,27 @@ impl Journal {
         entries
     }
 
+    /// The servers from which nodes have just evicted connections because they were slow.
+    pub(super) fn left_as_slow(&self, now: Instant) -> BTreeSet<&str> {
+        let topic = Topic::Done(Subject {
+            reason: Some(ResetReason::Degraded),
+            ..ActionKind::Evicted.into()
+        });
+        let is_recent = |entry: &&Entry| entry.topic == topic && now < entry.grown + SLOW_TIME;
+        let recent = self.entries.iter().filter(is_recent);
+        let with_clients = recent.filter(|entry| entry.has_effect());
+        with_clients.map(|entry| entry.server.as_str()).collect()
+    }
+
+    /// The name that `endpoint` had in its newest entry, for a node that gossip does not know now.
+    pub(super) fn former_name(&self, endpoint: Endpoint) -> Option<&str> {
+        let mut entries = self.entries.iter();
+        let newest = entries.rfind(|entry| entry.endpoint == Some(endpoint))?;
+        Some(&newest.server)
+    }
+
     /// Makes an entry, unless it would only repeat whether `server` is ready, or an order from before a
-    /// restart. The name of an `endpoint` becomes its address once its node is forgotten.
+    /// restart.
     pub(super) fn see(
         &mut self,
         at: Instant,
@@ -68,8 +94,11 @@ impl Journal {
                 && (entry.server == server || entry.endpoint == endpoint)
         });
         let unready = last.filter(|entry| matches!(entry.topic, Topic::Seen(Sight::NotReady(_))));
+        // A restored fault may have ended unseen, so it stands only for one that is found at the start.
+        let is_starting = self.started.is_none_or(|start| at < start + STARTING_TIME);
         let server = match (&sight, unready) {
-            (Sight::NotReady(_), Some(_)) | (Sight::Ready, None) => return,
+            (Sight::NotReady(_), Some(entry)) if !entry.is_partial || is_starting => return,
+            (Sight::Ready, None) => return,
             (Sight::Ready, Some(entry)) => entry.server.clone(),
             _ => server,
         };
@@ -108,13 +137,13 @@ impl Journal {
 
     /// Notes the nodes that have fallen silent, or have returned.
     pub(super) fn follow_peers(&mut self, now: Instant, peers: &[Peer<'_>]) {
-        let before = std::mem::take(&mut self.silent);
+        let mut before = std::mem::take(&mut self.silent);
         for peer in peers.iter().filter(|peer| !peer.has_duplicate_name) {
             let name = &peer.record.name;
             if let Some(away) = peer.away {
                 self.silent.insert(name.clone(), now - away);
             }
-            let (kind, age) = match (peer.away, before.contains_key(name)) {
+            let (kind, age) = match (peer.away, before.remove(name).is_some()) {
                 (Some(away), false) => (ActionKind::Silent, away),
                 (None, true) => (ActionKind::Returned, Duration::ZERO),
                 _ => continue,
@@ -128,6 +157,8 @@ impl Journal {
             };
             self.add(now, peer.record, false, String::new(), &action);
         }
+        before.retain(|_, since| now < *since + RETENTION);
+        self.silent.extend(before.into_iter().take(MAX_FORGOTTEN));
     }
 
     /// Adds an action of the node with the record `actor`, which is this node if `is_own`.
@@ -154,6 +185,8 @@ impl Journal {
                 && entry.server == server
                 && began < entry.latest + gap
                 && entry.began < began + gap
+                // Nobody repeats a silence or a return, so a second one is news.
+                && !(entry.is_about_silence() && entry.others.contains_key(actor.name.as_str()))
         };
         let is_same_fault = |entry: &Entry| {
             let (first, last) = (entry.began.min(began), entry.latest.max(began));
@@ -174,7 +207,10 @@ impl Journal {
             .map(|(_, place)| place)
             .or_else(|| near.find_map(|(place, entry)| is_same_fault(entry).then_some(place)));
         let place = place.unwrap_or_else(|| {
-            self.entries.push_back(self.new_entry(began, topic, server));
+            self.entries.push_back(Entry {
+                endpoint: action.subject.endpoint,
+                ..self.new_entry(began, topic, server)
+            });
             self.entries.len() - 1
         });
         let entry = &mut self.entries[place];
@@ -192,6 +228,7 @@ impl Journal {
         };
         if share.add(actor.instance, action) {
             self.is_unsaved = true;
+            entry.grown = entry.grown.max(now.min(began + LONGEST_ACTION));
             if entry.was_logged {
                 entry.unlogged = Some(now);
             }
@@ -305,12 +342,23 @@ impl Journal {
 
     /// Adds what [`Journal::take_unsaved`] has given an earlier process. Nodes may have repeated some of it.
     pub(super) fn restore(&mut self, now: Instant, date: u64, saved: Vec<SavedEntry>) {
+        // A clock that is behind, as after a boot, must not cost the entries their order.
+        let date = saved.iter().map(|entry| entry.latest).fold(date, u64::max);
         let restored = saved
             .into_iter()
             .rev()
             .filter_map(|saved| saved.restore(now, date));
         let mut all: Vec<Entry> = restored.collect();
         all.sort_by_key(|entry| entry.began);
+        for entry in all.iter().filter(|entry| entry.is_about_silence()) {
+            for name in entry.nodes() {
+                if entry.topic == Topic::Done(ActionKind::Silent.into()) {
+                    self.silent.insert(name.to_owned(), entry.began);
+                } else {
+                    self.silent.remove(name);
+                }
+            }
+        }
         let count = all.len();
         for entry in std::mem::take(&mut self.entries) {
             match all[..count]
@@ -331,7 +379,7 @@ impl Journal {
 /// Whether a new agent process has heard again of what an `old` entry says.
 fn is_same_event(old: &Entry, new: &Entry) -> bool {
     old.topic == new.topic
-        && old.server == new.server
+        && (old.server == new.server || old.endpoint.is_some() && old.endpoint == new.endpoint)
         && old.began < new.began + AGE_TOLERANCE
         && new.began < old.latest + AGE_TOLERANCE
 }

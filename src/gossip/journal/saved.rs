@@ -15,7 +15,7 @@ const MAX_SAVED_NAMES: usize = 100;
 pub(crate) struct SavedEntry {
     /// In milliseconds since 1970.
     began: u64,
-    latest: u64,
+    pub(super) latest: u64,
     topic: Topic,
     server: String,
     endpoint: Option<Endpoint>,
@@ -52,7 +52,7 @@ impl SavedEntry {
         }
     }
 
-    /// [`None`] if it is too old. An entry from the future counts as new.
+    /// [`None`] if it is too old.
     pub(super) fn restore(self, now: Instant, date: u64) -> Option<Entry> {
         let age = |at: u64| Duration::from_millis(date.saturating_sub(at));
         if age(self.latest) >= RETENTION {

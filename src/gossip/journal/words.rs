@@ -61,9 +61,7 @@ impl Entry {
             }
             ActionKind::Rebalanced => format!("{who} rebalanced clients of {server}"),
             ActionKind::FellBack => format!("{who} fell back to the load balancer or local proxy"),
-            ActionKind::RedirectExpired => {
-                format!("the redirect expired on {who}, because heartbeats did not arrive")
-            }
+            ActionKind::RedirectExpired => format!("the redirect expired on {who}"),
             ActionKind::Stalled => format!(
                 "the redirect expired on {who}, because the agent or its machine stood still"
             ),

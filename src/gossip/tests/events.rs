@@ -431,3 +431,90 @@ fn a_saved_entry_counts_a_repeated_report_once_whichever_comes_first() {
         assert_eq!(new.entries()[0].began, start);
     }
 }
+
+#[tokio::test(crate = "lab::virtual_time")]
+async fn a_restart_during_a_fault_keeps_its_entry_its_name_and_the_return_of_its_node() {
+    const DATE: u64 = 1_800_000_000_000;
+    let lan = Lan::new();
+    let (mut control_plane, worker) = lan.cluster().await;
+    lan.cut_off(&[3]);
+    sleep(secs(6)).await;
+    worker.gossip.record(eviction(3), 2);
+    sleep(secs(60)).await;
+    let saved = control_plane[0].gossip.unsaved_events(DATE).unwrap();
+    control_plane[0] = lan.control_plane(1, &[2]);
+    control_plane[0].gossip.restore_events(DATE, saved);
+    sleep(secs(60)).await;
+    lan.cut_off(&[]);
+    sleep(secs(60)).await;
+    let expected = [
+        "this node no longer heard node-3",
+        "node-9 left node-3 (dead): 2 connections",
+        "this node heard node-3 again",
+    ];
+    assert_eq!(control_plane[0].all_events(), expected);
+}
+
+#[tokio::test(crate = "lab::virtual_time")]
+async fn the_last_word_on_a_node_is_true_and_no_report_can_give_it() {
+    let lan = Lan::new();
+    let (control_plane, worker) = lan.cluster().await;
+    worker.gossip.record(ActionKind::Returned.into(), 0);
+    sleep(secs(5)).await;
+    for (hosts, seconds) in [(&[9][..], 19), (&[], 6), (&[9], 40)] {
+        lan.cut_off(hosts);
+        sleep(secs(seconds)).await;
+    }
+    let silent = "this node no longer heard node-9";
+    let heard = "this node heard node-9 again";
+    assert_eq!(control_plane[0].all_events(), [silent, heard, silent]);
+    lan.cut_off(&[]);
+    sleep(secs(60)).await;
+    assert_eq!(control_plane[0].all_events()[3..], [heard]);
+}
+
+#[test]
+fn a_restored_fault_hides_no_later_one_and_a_late_clock_keeps_the_order() {
+    let (mut old, start) = (Journal::default(), Instant::now());
+    let see = |journal: &mut Journal, second, sight| {
+        let at = start + secs(second);
+        journal.see(at, &Record::default(), None, "cp".into(), sight);
+    };
+    see(&mut old, 0, Sight::NotReady("first".into()));
+    see(&mut old, 10, Sight::Ready);
+    see(&mut old, 20, Sight::NotReady("second".into()));
+    let saved = old.take_unsaved(start + secs(20), 1_800_000_000_000);
+    let mut new = Journal::default();
+    new.tick(start + secs(20));
+    new.restore(start + secs(20), 0, saved.unwrap());
+    see(&mut new, 30, Sight::NotReady("still the second".into()));
+    see(&mut new, 600, Sight::NotReady("third".into()));
+    let times = new.entries().into_iter().map(|entry| entry.began - start);
+    assert_eq!(Vec::from_iter(times), [0, 10, 20, 600].map(secs));
+}
+
+#[test]
+fn evictions_from_a_slow_apiserver_go_on_while_their_count_grows() {
+    let (mut journal, start) = (Journal::default(), Instant::now());
+    for (second, connections, goes_on) in
+        [(0, 0, false), (9, 1, true), (99, 2, true), (130, 2, false)]
+    {
+        let action = Action {
+            number: 1,
+            age_s: second,
+            subject: Subject {
+                reason: Some(ResetReason::Degraded),
+                ..eviction(3)
+            },
+            connections,
+            in_pods: 0,
+        };
+        let now = start + secs(second.into());
+        journal.add(now, &Record::default(), false, "cp".into(), &action);
+        assert_eq!(
+            journal.left_as_slow(now).contains("cp"),
+            goes_on,
+            "{second}"
+        );
+    }
+}

@@ -337,7 +337,9 @@ async fn an_order_that_a_node_hears_late_has_the_time_at_which_it_was_given() {
         ["resets are paused for 60 min", "resets are resumed"]
     );
     control_plane[0].gossip.journal(|entries| {
-        let orders = entries.iter().filter(|entry| ["paused", "resumed"].contains(&entry.kind()));
+        let orders = entries
+            .iter()
+            .filter(|entry| ["paused", "resumed"].contains(&entry.kind()));
         for (entry, expected) in orders.zip([120, 50]) {
             let age = entry.began.elapsed();
             assert!(age.abs_diff(secs(expected)) <= secs(3), "{age:?}");

@@ -16,6 +16,8 @@ pub(super) struct Column<'a> {
     pub(super) best: Option<&'a Explanation>,
     /// See `Timeline::returning_fault`.
     pub(super) returning_fault: Option<(usize, Duration)>,
+    /// Some node has just evicted connections from it because it was slow.
+    pub(super) is_left_as_slow: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -189,6 +189,9 @@ impl<'a> Findings<'a> {
                     "{name} is slow: many recent pings were late or lost"
                 )))
             }
+            HealthState::Ready if column.is_left_as_slow => Some(ClusterFinding::problem(format!(
+                "Nodes have just left {name}, because it was slow for them. See `prismesh events`"
+            ))),
             HealthState::Ready => {
                 let (count, quiet) = column.returning_fault?;
                 let ago = duration(quiet.as_secs_f64());

@@ -42,6 +42,7 @@ pub(super) fn build(
     remove_departed(&mut nodes, known);
     let mut columns = columns(&nodes, known);
     for column in &mut columns {
+        column.is_left_as_slow = survey.left_as_slow.contains(column.name.as_str());
         column.returning_fault = column
             .best
             .and_then(|best| timeline.returning_fault(now, best.endpoint));
@@ -177,6 +178,7 @@ fn columns<'a>(nodes: &[Peer<'_>], known: &'a [Explanation]) -> Vec<Column<'a>> 
             endpoints,
             best,
             returning_fault: None,
+            is_left_as_slow: false,
         }));
     };
     let from = |source| {

@@ -9,17 +9,14 @@ use serde::Serialize;
 use crate::admin::Status;
 use crate::admin::status::RedirectState;
 use crate::config::Config;
+use crate::report::status::node_of;
 
 /// A leader gives up after this many seconds (`RenewDeadline` of Kubernetes' own controllers).
 const RENEW_DEADLINE_S: f64 = 10.0;
 
-/// The apiserver to cut: `wanted`, or the one with most of this node's connections. Fails if its clients
-/// could not fail over.
-pub(super) fn choose(
-    config: &Config,
-    status: &Status,
-    wanted: Option<SocketAddr>,
-) -> Result<SocketAddr> {
+/// The apiserver to cut: the one with the address or the node's name `wanted`, or the one with most of this
+/// node's connections. Fails if its clients could not fail over.
+pub(super) fn choose(config: &Config, status: &Status, wanted: Option<&str>) -> Result<SocketAddr> {
     let holds_vip = status
         .redirects
         .iter()
@@ -36,23 +33,31 @@ pub(super) fn choose(
     let mut ready = Vec::from_iter(&status.upstreams);
     ready.retain(|upstream| upstream.is_usable() && status.is_apiserver(upstream.endpoint.addr()));
     let listed = config.all_service_endpoints();
-    let candidates = ready
+    let is_wanted = |address: SocketAddr| match wanted {
+        Some(text) if text.parse() == Ok(address) || text.parse() == Ok(address.ip()) => true,
+        Some(name) => {
+            listed.contains(&address) && node_of(status, address).is_some_and(|node| node == name)
+        }
+        None => listed.contains(&address),
+    };
+    let address = ready
         .iter()
-        .filter(|upstream| listed.contains(&upstream.endpoint.addr()));
-    let busiest = candidates.max_by_key(|upstream| upstream.connections);
-    let address = wanted
-        .or(busiest.map(|upstream| upstream.endpoint.addr()))
-        .context("no ready apiserver is listed in this node's configuration; name one with --apiserver ADDRESS:PORT")?;
+        .filter(|upstream| is_wanted(upstream.endpoint.addr()))
+        .max_by_key(|upstream| upstream.connections)
+        .map(|upstream| upstream.endpoint.addr())
+        .with_context(|| match wanted {
+            Some(text) => format!("{text} is not a ready apiserver; see `prismesh status`"),
+            None => {
+                "this node's configuration lists no ready apiserver; give --apiserver an address"
+                    .to_owned()
+            }
+        })?;
+    let node = node_of(status, address);
+    let is_another = |other| other != address && (node.is_none() || node_of(status, other) != node);
     ensure!(
         ready
             .iter()
-            .any(|upstream| upstream.endpoint.addr() == address),
-        "{address} is not a ready apiserver; see `prismesh status`"
-    );
-    ensure!(
-        ready
-            .iter()
-            .any(|upstream| upstream.endpoint.addr() != address && upstream.eligible),
+            .any(|upstream| upstream.eligible && is_another(upstream.endpoint.addr())),
         "{address} is the only ready apiserver, so its clients have nowhere else to go"
     );
     Ok(address)
@@ -63,6 +68,7 @@ pub(super) fn choose(
 pub(super) struct Failover {
     /// The connections through the agent that the apiserver had at the start.
     pub(super) connections: u32,
+    /// Those of them that have ended, in time for a leader and later.
     on_node: Resets,
     /// [`None`] without `--pods`.
     in_pods: Option<Resets>,
@@ -72,28 +78,31 @@ pub(super) struct Failover {
 
 #[derive(Debug, Default, Serialize)]
 struct Resets {
-    count: u64,
-    /// The seconds from the cut until the last one.
+    /// How many came within [`RENEW_DEADLINE_S`].
+    in_time: u64,
+    /// The seconds from the cut until the last of those.
     took_s: Option<f64>,
+    late: u64,
 }
 
 impl Resets {
     fn update(&mut self, count: u64, elapsed: Duration) {
-        if count > self.count {
-            self.count = count;
+        if elapsed.as_secs_f64() >= RENEW_DEADLINE_S {
+            self.late = self.late.max(count.saturating_sub(self.in_time));
+        } else if count > self.in_time {
+            self.in_time = count;
             self.took_s = Some(elapsed.as_secs_f64());
         }
     }
 
-    fn describe(&self, clients: &str) -> String {
-        match (self.count, self.took_s) {
-            (1, Some(seconds)) => {
-                format!("{clients}: 1 connection has left it, after {seconds:.1} s")
-            }
-            (count, Some(seconds)) => format!(
-                "{clients}: {count} connections have left it, the last after {seconds:.1} s"
-            ),
-            (_, None) => format!("{clients}: no connection has left it"),
+    fn describe(&self) -> String {
+        let in_time = match self.took_s {
+            Some(seconds) => format!("{} within {seconds:.1} s", self.in_time),
+            None => format!("none within {RENEW_DEADLINE_S} s"),
+        };
+        match self.late {
+            0 => in_time,
+            late => format!("{in_time}, {late} later"),
         }
     }
 }
@@ -124,30 +133,46 @@ impl Failover {
         }
     }
 
-    /// Fails if controllers could have lost their leases.
+    /// Fails if the failover came too late for a leader. Sessions stay on purpose, and the agent's status
+    /// does not tell them from other connections. So some that stay fail no drill, and are only reported.
     pub(super) fn check(&self) -> Result<()> {
         ensure!(
-            self.connections == 0 || self.on_node.count > 0,
-            "no connection through the agent has left the apiserver. Those without HTTP/2 stay for 30 s"
+            self.connections == 0 || self.on_node.in_time > 0,
+            "no connection through the agent has left the apiserver within the {RENEW_DEADLINE_S} s that a \
+             controller has for its lease"
         );
-        let mut times = self
-            .in_pods
-            .iter()
-            .chain([&self.on_node])
-            .filter_map(|resets| resets.took_s);
         ensure!(
-            times.all(|seconds| seconds < RENEW_DEADLINE_S),
-            "the failover has taken more than the {RENEW_DEADLINE_S} s that a controller has for its lease"
+            self.in_pods
+                .iter()
+                .all(|resets| resets.in_time > 0 || resets.late == 0),
+            "the pods were reset only after the {RENEW_DEADLINE_S} s that a controller has for its lease"
         );
         Ok(())
     }
 
     pub(super) fn lines(&self) -> Vec<String> {
-        let in_pods = self.in_pods.as_ref().map(|resets| resets.describe("pods"));
-        vec![
-            self.on_node.describe("host-network clients"),
-            in_pods.unwrap_or("pods: not cut, because --pods is off".to_owned()),
-        ]
+        let (all, on_node) = (self.connections, &self.on_node);
+        let mut lines = vec![match all {
+            0 => "host-network clients: none used it, so their failover is untested".to_owned(),
+            _ => format!(
+                "host-network connections that left it, of {all}: {}",
+                on_node.describe()
+            ),
+        }];
+        let stayed = u64::from(all).saturating_sub(on_node.in_time + on_node.late);
+        if stayed > 0 {
+            lines.push(format!(
+                "{stayed} stayed, as connections without HTTP/2 do for 30 s"
+            ));
+        }
+        lines.push(match &self.in_pods {
+            Some(resets) if resets.in_time + resets.late == 0 => {
+                "pods: no connection was reset, so their failover is untested".to_owned()
+            }
+            Some(resets) => format!("connections of pods that were reset: {}", resets.describe()),
+            None => "pods: not cut, because --pods is off".to_owned(),
+        });
+        lines
     }
 }
 
@@ -188,10 +213,12 @@ mod tests {
         };
         let (config, mut status) = (settings.validate(None).unwrap(), status([2, 1, 9], 0));
         assert_eq!(choose(&config, &status, None).unwrap(), at(1));
-        assert_eq!(choose(&config, &status, Some(at(3))).unwrap(), at(3));
+        for wanted in ["10.0.0.3:6443", "10.0.0.3"] {
+            assert_eq!(choose(&config, &status, Some(wanted)).unwrap(), at(3));
+        }
         let refusal =
             |status: &Status, wanted| choose(&config, status, wanted).unwrap_err().to_string();
-        assert!(refusal(&status, Some(at(4))).contains("not a ready apiserver"));
+        assert!(refusal(&status, Some("10.0.0.4")).contains("not a ready apiserver"));
         status.upstreams.truncate(1);
         assert!(refusal(&status, None).contains("the only ready apiserver"));
         status.paused_s = Some(1.0);
@@ -203,16 +230,26 @@ mod tests {
         let mut failover = Failover::new(at(1), &status([3, 0, 0], 7));
         failover.update(at(1), &status([3, 0, 0], 7), Duration::from_secs(5));
         assert!(failover.check().is_err());
-        for second in [6, 12] {
-            failover.update(at(1), &status([1, 1, 1], 8), Duration::from_secs(second));
-        }
+        failover.update(at(1), &status([2, 1, 0], 8), Duration::from_secs(6));
+        failover.update(at(1), &status([1, 1, 1], 8), Duration::from_secs(15));
         failover.check().unwrap();
         let expected = [
-            "host-network clients: 2 connections have left it, the last after 6.0 s",
-            "pods: 1 connection has left it, after 6.0 s",
+            "host-network connections that left it, of 3: 1 within 6.0 s, 1 later",
+            "1 stayed, as connections without HTTP/2 do for 30 s",
+            "connections of pods that were reset: 1 within 6.0 s",
         ];
         assert_eq!(failover.lines(), expected);
-        failover.update(at(1), &status([1, 1, 1], 9), Duration::from_secs(13));
-        assert!(failover.check().is_err());
+
+        for (before, after) in [(3, 7), (0, 8)] {
+            let mut late = Failover::new(at(1), &status([before, 0, 0], 7));
+            late.update(at(1), &status([0, 0, 3], after), Duration::from_secs(11));
+            assert!(late.check().is_err(), "{late:?}");
+        }
+    }
+
+    #[test]
+    fn a_drill_without_clients_says_what_is_untested() {
+        let lines = Failover::new(at(1), &status([0, 2, 0], 7)).lines();
+        assert!(lines.len() == 2 && lines.iter().all(|line| line.ends_with("is untested")));
     }
 }

@@ -45,8 +45,8 @@ const TIMING_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) struct Drill {
     /// Cut one apiserver instead of the load balancer, and time the failover [default: the apiserver with
     /// most of this node's connections]
-    #[arg(long, value_name = "ADDRESS:PORT")]
-    apiserver: Option<Option<SocketAddr>>,
+    #[arg(long, value_name = "NODE|ADDRESS")]
+    apiserver: Option<Option<String>>,
     /// Do not ask
     #[arg(long)]
     yes: bool,
@@ -91,7 +91,8 @@ impl Drill {
         let config = agent_config()
             .await
             .context("prismesh does not run on this node")?;
-        let mut report = DrillResult::prepare(&config, self.apiserver).await?;
+        let wanted = self.apiserver.as_ref().map(Option::as_deref);
+        let mut report = DrillResult::prepare(&config, wanted).await?;
         let reader = LeaseReader::new(&config)
             .await
             .context("kubelet's lease cannot be read before the drill")?;
@@ -102,8 +103,8 @@ impl Drill {
             ask()?;
             // Check again, because the state may have changed while the prompt waited for the
             // operator.
-            let confirmed = self.apiserver.map(|_| Some(report.addresses[0]));
-            report = DrillResult::prepare(&config, confirmed).await?;
+            let confirmed = report.addresses[0].to_string();
+            report = DrillResult::prepare(&config, wanted.map(|_| Some(&*confirmed))).await?;
         }
         let result = unless_interrupted(self.cut_and_check(&config, &reader, &mut report)).await;
         report.failure = result.err().map(|error| format!("{error:#}"));
@@ -131,7 +132,7 @@ impl Drill {
         reader: &LeaseReader,
         report: &mut DrillResult,
     ) -> Result<()> {
-        let scope = match (self.apiserver, config.steer_pods) {
+        let scope = match (&self.apiserver, config.steer_pods) {
             (None, _) => Scope::Node,
             (Some(_), Some(_)) => Scope::NodeAndPods,
             // Pods could not fail over, so they are spared.
@@ -213,10 +214,7 @@ fn ask() -> Result<(), Failure> {
 impl DrillResult {
     /// Checks the node before a drill. Fails if the drill would do harm, or would prove nothing.
     /// `apiserver` is the value of that flag.
-    async fn prepare(
-        config: &Config,
-        apiserver: Option<Option<SocketAddr>>,
-    ) -> Result<DrillResult> {
+    async fn prepare(config: &Config, apiserver: Option<Option<&str>>) -> Result<DrillResult> {
         let status = agent_status().await?;
         let mut report = DrillResult {
             node: status.node.clone(),

@@ -23,6 +23,7 @@ pub(crate) struct Cluster {
     known: Vec<Explanation>,
     timeline: Timeline,
     is_starting: bool,
+    left_as_slow: Vec<&'static str>,
     isolation: Option<Finding>,
 }
 
@@ -71,6 +72,7 @@ impl Cluster {
             known: (0..apiservers).map(gossiped).collect(),
             timeline: Timeline::default(),
             is_starting: false,
+            left_as_slow: Vec::new(),
             isolation: None,
         }
     }
@@ -95,6 +97,7 @@ impl Cluster {
             peers: peers.collect(),
             is_starting: self.is_starting,
             is_paused: false,
+            left_as_slow: self.left_as_slow.iter().copied().collect(),
             isolation: self.isolation.as_ref(),
         };
         build(
@@ -528,13 +531,22 @@ fn a_node_that_is_cut_off_shows_what_the_others_use() {
 }
 
 #[test]
+fn an_apiserver_that_only_other_nodes_keep_leaving_is_a_problem() {
+    let mut cluster = Cluster::new(2, 1);
+    cluster.left_as_slow.push("cp-2");
+    let view = cluster.view().expecting(Some(3));
+    assert!(!view.all_right && view.findings[0].text.contains("just left cp-2"));
+}
+
+#[test]
 fn a_fault_that_keeps_returning_is_a_problem_until_it_has_stayed_away() {
     for (seconds_ago, all_right) in [
         (&[40, 1][..], true),
         (&[12, 8, 4], false),
         (&[39, 35, 31], true),
-        (&[220, 160, 100], false),
-        (&[250, 190, 130], true),
+        (&[200, 140, 80], false),
+        (&[220, 160, 100], true),
+        (&[110, 108, 106, 50, 48, 46], false),
         (&[590, 20, 10], true),
     ] {
         let mut cluster = Cluster::new(2, 1);
