@@ -213,7 +213,7 @@ fn the_events_name_a_pause_and_what_it_holds_back() {
     let count = |text: &str| log.matches(&format!("text=\"{text}")).count();
     // Each control-plane node logs an entry once.
     for entry in [
-        "resets are paused for 2 h, by order of cp-1",
+        "resets are paused for 2 h, requested on cp-1",
         "9 nodes stayed on cp-2 (dead), because of the pause",
         "resets are resumed",
         "9 nodes left cp-3 (dead)",

@@ -155,7 +155,7 @@ impl SharedState {
         let gossip = self
             .gossip
             .get()
-            .ok_or("gossip does not run on this node, so no other node would hear the order")?;
+            .ok_or("gossip does not run on this node, so no other node would hear the command")?;
         if !self.config.load().is_control_plane() {
             return Err("this node is a worker; run the command on a control-plane node");
         } else if !gossip.survey(|survey| survey.own.has_signing_keyring) {

@@ -422,7 +422,7 @@ fn name_apiservers_without_figures(endpoints: &[Explanation]) -> Option<String> 
     lacking.sort();
     (usable.len() > 1 && !lacking.is_empty()).then(|| {
         format!(
-            "clients of a slow apiserver (this node gets no figures of the CPU of {})",
+            "clients of a slow apiserver (this node gets no CPU metrics of {})",
             lacking.join(", ")
         )
     })

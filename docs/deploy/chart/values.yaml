@@ -9,7 +9,7 @@ imagePullSecrets: []
 
 # Redirects the address of the load balancer or the local proxy, which kubelet and kube-proxy use, to the agent.
 redirect: true
-# Set this if the load balancer's port is 443, and serves no other site, except by TLS name.
+# Set this if the load balancer's port is 443, and serves no other site, except by SNI.
 dedicatedPort: false
 # During a fault, steers pods to a ready apiserver. Gives the container root-service CAP_SYS_ADMIN, to enter the networks of pods,
 # and CAP_DAC_READ_SEARCH, to see the iptables of pods with `hostUsers: false`.
@@ -24,7 +24,7 @@ config: {}
 
 # The pods on nodes with this label make and hold the signing keyring. If no node has the label, the agents have no gossip, and are degraded.
 controlPlaneLabel: node-role.kubernetes.io/control-plane
-# The family of the nodes' primary addresses: IPv4 or IPv6.
+# The family of the nodes' primary addresses, IPv4 or IPv6. With podMonitor, the admin port listens in this family.
 ipFamily: IPv4
 adminPort: 7446
 # The agent's user and group. No other program in a node's network may run as this user. The package has 60746.

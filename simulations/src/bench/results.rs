@@ -107,12 +107,14 @@ impl Results {
 
     /// The conditions and all figures, as Markdown.
     pub(super) fn report(&self, suite: Suite) -> String {
-        let sums_counts = matches!(suite, Suite::Failover | Suite::Burst);
-        let corner = if sums_counts {
-            "sum of all rounds; for times and cores, median (range)"
-        } else {
-            "median (range)"
+        let corner = match suite {
+            Suite::Failover | Suite::Burst => {
+                "sum of all rounds; for times and cores, median (range)"
+            }
+            Suite::Overload => "sum of all rounds (range); for times and cores, median (range)",
+            _ => "median (range)",
         };
+        let sums_counts = matches!(suite, Suite::Failover | Suite::Burst | Suite::Overload);
         let names = || self.balancers.iter().map(|(name, _)| name);
         let mut rows = vec![
             [corner.to_owned()]
@@ -131,6 +133,9 @@ impl Results {
                         .iter()
                         .any(|unit| figure.name.ends_with(unit));
                 let cells = names().map(|name| match figure.samples.get(name) {
+                    Some(samples) if is_count && suite == Suite::Overload => {
+                        with_range(samples.iter().sum(), samples)
+                    }
                     Some(samples) if is_count => number(samples.iter().sum()),
                     Some(samples) => spread(samples.clone()),
                     None => String::new(),
@@ -163,12 +168,18 @@ impl Results {
 
 fn spread(mut samples: Vec<f64>) -> String {
     samples.sort_by(f64::total_cmp);
-    let [min, median, max] =
-        [0.0, 0.5, 1.0].map(|share| number(quantile(&samples, share).unwrap_or_default()));
-    if min == max {
-        median
+    with_range(quantile(&samples, 0.5).unwrap_or_default(), &samples)
+}
+
+/// Leaves out a range that is only `value`.
+fn with_range(value: f64, samples: &[f64]) -> String {
+    let ends = [f64::min, f64::max].map(|pick| samples.iter().copied().reduce(pick));
+    let [min, max] = ends.map(|end| number(end.unwrap_or_default()));
+    let value = number(value);
+    if min == value && max == value {
+        value
     } else {
-        format!("{median} ({min} to {max})")
+        format!("{value} ({min} to {max})")
     }
 }
 
@@ -245,12 +256,17 @@ mod tests {
             figures: vec![figure("leaders lost"), figure("silence, s")],
             ..Results::default()
         };
-        let report = results.report(Suite::Failover);
-        let cells: Vec<_> = report
-            .lines()
-            .filter_map(|line| line.split('|').nth(2))
-            .map(str::trim)
-            .collect();
-        assert_eq!(cells[3..], ["5.50", "1.50 (0 to 4)"], "{report}");
+        for (suite, count) in [
+            (Suite::Failover, "5.50"),
+            (Suite::Overload, "5.50 (0 to 4)"),
+        ] {
+            let report = results.report(suite);
+            let cells: Vec<_> = report
+                .lines()
+                .filter_map(|line| line.split('|').nth(2))
+                .map(str::trim)
+                .collect();
+            assert_eq!(cells[3..], [count, "1.50 (0 to 4)"], "{report}");
+        }
     }
 }

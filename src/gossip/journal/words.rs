@@ -123,7 +123,7 @@ impl Display for Entry {
             Topic::Done(subject) => f.write_str(&self.describe(*subject)),
         }?;
         match &self.ordered_by {
-            Some(node) => write!(f, ", by order of {node}"),
+            Some(node) => write!(f, ", requested on {node}"),
             None => Ok(()),
         }
     }

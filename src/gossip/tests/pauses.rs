@@ -366,8 +366,8 @@ async fn the_events_name_who_has_paused_and_who_has_overruled_that() {
     lan.cut_off(&[]);
     sleep(secs(30)).await;
     let expected = [
-        "resets are paused for 2 h, by order of node-2",
-        "the pause is overruled, by order of node-3",
+        "resets are paused for 2 h, requested on node-2",
+        "the pause is overruled, requested on node-3",
     ];
     assert_eq!(control_plane[0].events(), expected);
 }

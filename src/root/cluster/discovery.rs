@@ -347,7 +347,7 @@ impl Cluster {
             if server.port == 443 && !inputs.enrolment.choices.dedicated_port {
                 let reason = format!(
                     "other sites may share port 443 of {server}, and their clients on this node would depend on the \
-                     agent, or reach an apiserver if they send no TLS name"
+                     agent, or reach an apiserver if they send no SNI"
                 );
                 return Err(NoEndpoint::Refused((
                     reason,

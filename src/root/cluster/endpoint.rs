@@ -127,7 +127,7 @@ impl ClusterEndpoint {
                 "run `prismesh enable`, or keep it so with `prismesh enable --no-redirect`",
             ),
             Declined => Finding::degraded(
-                "the redirect is turned off, so only clients that are pointed at the agent's listener are protected",
+                "the redirect is turned off, so only clients that are configured to use the agent's listener are protected",
                 "run `prismesh enable --redirect`, or give the chart the value redirect=true",
             ),
             OnlyApiserver(server) => Finding::degraded(

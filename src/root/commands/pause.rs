@@ -99,7 +99,7 @@ async fn wait_for_nodes(directory: &Path, generation: u32, seconds: u32) -> Resu
         let status: Status = request(directory, &Request::Status).await?;
         let least = f64::from(seconds) - (began.elapsed() + ANSWER_TIMEOUT).as_secs_f64();
         if status.pause_generation != generation || status.paused_s.unwrap_or(0.0) < least {
-            return Err(anyhow!("an order of another node has overruled this one; see `prismesh events`, and repeat the command").into());
+            return Err(anyhow!("a pause or resume on another node has overruled this one; see `prismesh events`, and repeat the command").into());
         }
         let missing = missing_confirmations(&status);
         let unsaved = why_unsaved(directory, generation).await;
@@ -152,11 +152,11 @@ async fn why_unsaved(directory: &Path, generation: u32) -> Option<String> {
     match Files.read(&path, MAX_FILE_BYTES).await {
         Ok(json) if has_order(&json) => None,
         Err(error) if error.kind() != ErrorKind::NotFound => Some(format!(
-            "cannot tell whether the order is saved in {}: {error}",
+            "cannot tell whether the change is saved in {}: {error}",
             path.display()
         )),
         _ => Some(format!(
-            "the order is not saved in {}, so a restart of the agents can undo it. Check the disks, and this agent's log",
+            "the change is not saved in {}, so a restart of the agents can undo it. Check the disks, and this agent's log",
             path.display()
         )),
     }

@@ -23,7 +23,7 @@ pub(crate) struct Choices {
     /// Do not redirect the address of the load balancer, or of kubelet's local proxy
     #[arg(long, overrides_with = "redirect", help_heading = KEPT)]
     pub(crate) no_redirect: bool,
-    /// Confirm that the load balancer's port 443 serves no other site, except by TLS name
+    /// Confirm that the load balancer's port 443 serves no other site, except by SNI
     #[arg(long, conflicts_with = "no_redirect", help_heading = KEPT)]
     pub(crate) dedicated_port: bool,
     /// On control-plane nodes: the apiserver's --service-account-signing-key-file, which opens the signing

@@ -72,6 +72,7 @@ else
 fi
 
 recover() {
+    quietly on cp-1 prismesh status --cluster --wait --nodes 3
     within 120 ready_apiservers worker-1 2
     within 120 all_lead worker-1
 }
@@ -85,7 +86,6 @@ each "$protected" gets_verdict protected
 within 60 covers_all_pods worker-1
 within 120 is_redirected worker-1 kubelet
 within 120 is_redirected worker-1 kube-proxy
-on cp-1 prismesh status --cluster --wait --nodes 3
 
 hang
 if [[ $installation == package ]]; then

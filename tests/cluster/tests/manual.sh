@@ -16,7 +16,9 @@ prints '^passed: ' output_of worker-1 manual#check-a-worker
 is_redirected worker-1 kubelet
 
 step "Without --pods, a drill moves the node's clients off their apiserver"
-on worker-1 prismesh drill --apiserver --yes --json | tee drill.json
+fails_with 'give --apiserver an address' on worker-1 prismesh drill --apiserver --yes
+busiest=$(on worker-1 prismesh status --json | jq -r '.upstreams | max_by(.connections).endpoint')
+on worker-1 prismesh drill --apiserver "$busiest" --yes --json | tee drill.json
 quietly jq -e '.passed and .failover.on_node.in_time > 0 and .failover.in_pods == null' drill.json
 fails_with 'run the drill on a worker' on cp-1 prismesh drill --apiserver --yes
 fails_with 'cp-9 is not a ready apiserver' on worker-1 prismesh drill --apiserver cp-9 --yes

@@ -141,7 +141,7 @@ async fn a_pause_spares_the_clients_of_a_hung_apiserver_and_the_events_tell_all(
         async || fs::read_to_string(&file).is_ok_and(|text| text.contains(r#""seen":"ready""#));
     wait_until("the events are saved", START_TIMEOUT, is_saved).await?;
     cluster.spawn(Target::Node(0))?;
-    for saved in ["cp-2 is ready again", "paused for 3 h, by order of cp-1"] {
+    for saved in ["cp-2 is ready again", "paused for 3 h, requested on cp-1"] {
         wait_for(&cluster, &["events"], saved).await?;
     }
     let (succeeded, text) = ask(&cluster, 2, &["events"])?;
@@ -193,7 +193,7 @@ async fn an_order_that_cannot_be_saved_is_reported() -> Result<()> {
     shell(&format!("prlimit --fsize=0 --pid {}", agent.process.pid()))?;
     let text = order_alone(&env, &["resume"])?;
     ensure!(
-        text.contains("resumed") && text.contains("the order is not saved"),
+        text.contains("resumed") && text.contains("the change is not saved"),
         "{text}"
     );
     Ok(())

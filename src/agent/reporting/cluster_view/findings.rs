@@ -263,7 +263,7 @@ impl<'a> Findings<'a> {
                 format!("Control-plane components are not covered on {nodes}; see --control-plane")
             }
             Trait::OtherOrder => {
-                format!("The last order to pause or resume is not confirmed by {nodes}")
+                format!("The last pause or resume is not confirmed by {nodes}")
             }
         };
         Some(text)

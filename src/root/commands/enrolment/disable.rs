@@ -235,8 +235,8 @@ async fn check_is_not_pointed(
         Some(path) if exists(&path)? => path,
         _ => return Ok(()),
     };
-    let file =
-        ClientFile::read(&path).with_context(|| format!("{client} may be pointed at the agent"))?;
+    let file = ClientFile::read(&path)
+        .with_context(|| format!("{client} may be configured to use the agent"))?;
     let listeners = if let Ok(status) = agent_status().await {
         status.listen
     } else if File::Agent.exists()? {
