@@ -56,7 +56,7 @@ fi
 quietly on cp-1 kubeadm init --kubernetes-version "$version" --control-plane-endpoint "'$endpoint'" --pod-network-cidr $pods \
     --service-cidr $services --apiserver-advertise-address "$(first_address_of cp-1)"
 become_admin
-quietly kubectl config set-cluster kubernetes --server 'https://[fd99::b]:6443'
+quietly kubectl config set-cluster kubernetes --server 'https://[fd99::b]:6443' --tls-server-name kubernetes
 for node in cp-2 worker-1; do join_node $node; done
 within 120 all_ready
 prints 'fd99::15' kubectl get node worker-1 -o 'jsonpath={.status.addresses}'
@@ -73,7 +73,7 @@ fi
 
 recover() {
     quietly on cp-1 prismesh status --cluster --wait --nodes 3
-    within 120 ready_apiservers worker-1 2
+    within 120 on worker-1 "prismesh status --json | jq -e 'all(.upstreams[]; .state == \"ready\" and .eligible)'"
     within 120 all_lead worker-1
 }
 

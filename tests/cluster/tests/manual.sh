@@ -36,7 +36,7 @@ gets_verdict worker-1 protected
 choose_victim "With --pods, the drill resets pods too, and costs no lease"
 on worker-1 prismesh drill --apiserver "$victim" --yes | tee drill
 prints 'connections of pods that were reset: [1-9]' cat drill
-prints 'reset connections of' on worker-1 journalctl --unit prismesh-root
+prints 'reset connections of.*default/leader-worker-1' on worker-1 journalctl --unit prismesh-root
 prints '^0$' lost_leases worker-1
 lacks drill on worker-1 nft list tables
 wait_for_apiservers worker-1
