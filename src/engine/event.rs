@@ -441,8 +441,8 @@ pub enum Hold {
 pub enum StayReason {
     /// No other apiserver is ready and on time.
     NoTarget,
-    /// The others that are have all been left as slow.
-    WouldReturn,
+    /// This node has lately left slow apiservers twice.
+    MovedTwice,
     NoRoom,
     NoFigures,
 }

@@ -255,9 +255,7 @@ impl Display for StayReason {
     fn fmt(&self, f: &mut Formatter) -> fmt::Result {
         f.write_str(match self {
             Self::NoTarget => "no other apiserver is ready and on time",
-            Self::WouldReturn => {
-                "they would return to an apiserver that they have just left as slow"
-            }
+            Self::MovedTwice => "this node has left slow apiservers twice in five minutes",
             Self::NoRoom => "the other apiservers have too little CPU headroom",
             Self::NoFigures => "this node gets no CPU metrics of the other apiservers",
         })

@@ -7,8 +7,8 @@
 //!    looks for that before any node may evict, and keeps the result while the pings are late. So the first
 //!    clients to leave cannot strand the others.
 //! 2. Otherwise the nodes leave in turn while a target has a margin, and else they stay.
-//! 3. The cause of a saturation may follow its clients, as a heavy client does. So they go to no apiserver
-//!    that this node has left as slow in the last five minutes.
+//! 3. The cause of a saturation may follow its clients, as a heavy client does. So they stay if this node
+//!    has left slow apiservers twice in the last five minutes.
 //!
 //! An apiserver is *overloaded* if its pings show more work than it gets CPU for, whether its own clients or
 //! its neighbours are the cause. That also delays `/readyz`, fails the etcd check and causes a
@@ -31,6 +31,8 @@ use super::ping_history::{FAULT_INTERVALS, FAULTLESS_INTERVALS};
 /// In turns, the nodes would fill the targets' headroom in this many seconds. The figures show the effect
 /// of a turn in about half that time.
 const FILLING_SECONDS: f64 = 10.0;
+/// One departure can take a heavy client to a fuller apiserver, and the second undoes that.
+const MAX_DEPARTURES: usize = 2;
 /// A node looks for an overload from this many intervals on, which is before any node evicts.
 const EARLY_INTERVALS: u32 = FAULT_INTERVALS - 2;
 /// The control-plane nodes push their figures from this many delayed intervals on.
@@ -96,7 +98,9 @@ pub(super) fn judge(endpoint: &Assessment, all: &[Assessment], has_loss: bool) -
     let is_reference = |other: &&Assessment| other.is_reference_for(endpoint, has_loss, intervals);
     let mut targets: Vec<_> = all.iter().filter(is_reference).collect();
     let has_reference = !targets.is_empty();
-    targets.retain(|target| !(strain.is_saturated() && target.strain.was_left));
+    if strain.is_saturated() && earlier_departures(endpoint, all) >= MAX_DEPARTURES {
+        targets.clear();
+    }
     // An apiserver with several addresses counts once.
     let by_apiserver: BTreeMap<_, _> = targets
         .iter()
@@ -123,7 +127,7 @@ pub(super) fn judge(endpoint: &Assessment, all: &[Assessment], has_loss: bool) -
         judgement.stay = Some(if !has_reference {
             StayReason::NoTarget
         } else if targets.is_empty() {
-            StayReason::WouldReturn
+            StayReason::MovedTwice
         } else if figures.is_empty() {
             StayReason::NoFigures
         } else {
@@ -149,6 +153,18 @@ pub(super) fn judge(endpoint: &Assessment, all: &[Assessment], has_loss: bool) -
         .map(|other| other.endpoint)
         .collect();
     judgement
+}
+
+/// How often this node has lately left slow apiservers, before it began to leave `endpoint`.
+fn earlier_departures(endpoint: &Assessment, all: &[Assessment]) -> usize {
+    // An apiserver with several addresses counts once.
+    let mut counts = BTreeMap::new();
+    for other in all {
+        let goes_on = other.apiserver() == endpoint.apiserver() && other.strain.is_being_left;
+        let count: &mut usize = counts.entry(other.apiserver()).or_default();
+        *count = (*count).max(other.strain.departures - usize::from(goes_on));
+    }
+    counts.values().sum()
 }
 
 /// Whether `target` gets a share of `load`. Clients spread evenly, so they go to as many targets as can take

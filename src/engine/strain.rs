@@ -12,7 +12,9 @@ const LOSS_MEMORY: Duration = Duration::from_secs(10);
 const CALM_INTERVALS: u32 = 30;
 /// Evicted clients have connected again within this time.
 const RECONNECT_TIME: Duration = Duration::from_secs(5);
-const NO_RETURN_TIME: Duration = Duration::from_mins(5);
+/// Evictions from a slow apiserver belong to one departure until they pause for this long.
+const DEPARTURE_GAP: Duration = Duration::from_secs(10);
+const DEPARTURE_MEMORY: Duration = Duration::from_mins(5);
 
 /// The part of an [`Assessment`](super::assessment::Assessment) that concerns overload.
 #[derive(Clone, Copy, Debug, Default)]
@@ -31,8 +33,10 @@ pub(super) struct Strain {
     pub(super) has_repeated_loss: bool,
     /// It is this node's turn to leave the apiserver.
     pub(super) is_turn: bool,
-    /// This node has left it as slow in the last five minutes.
-    pub(super) was_left: bool,
+    /// How often this node has left it as slow in the last five minutes, up to twice.
+    pub(super) departures: usize,
+    /// The last of those goes on.
+    pub(super) is_being_left: bool,
     /// Clients that have just been evicted from another apiserver must not go to this one.
     pub(super) is_avoided: bool,
 }
@@ -53,7 +57,8 @@ pub(super) struct StrainRecord {
     retransmitted: [Option<Moment>; 2],
     /// The share of the nodes that leave before this one; [`None`] while no node leaves in turn.
     ahead: Option<f64>,
-    left_until: Moment,
+    /// The last eviction of each of the last two departures. The newer is first.
+    left: [Option<Moment>; 2],
     avoided_until: Moment,
     /// The log has said why the clients stay in this fault.
     is_explained: bool,
@@ -66,17 +71,13 @@ impl StrainRecord {
             cpu_age: now.since(self.received),
             peak_load: self.peak_load,
             has_fitted: self.has_fitted,
-            has_loss: self.recent_losses(now) > 0,
-            has_repeated_loss: self.recent_losses(now) > 1,
+            has_loss: count_recent(self.retransmitted, now, LOSS_MEMORY) > 0,
+            has_repeated_loss: count_recent(self.retransmitted, now, LOSS_MEMORY) > 1,
             is_turn: self.ahead.is_some_and(|share| share <= 0.0),
-            was_left: now < self.left_until,
+            departures: count_recent(self.left, now, DEPARTURE_MEMORY),
+            is_being_left: count_recent(self.left, now, DEPARTURE_GAP) > 0,
             is_avoided: now < self.avoided_until,
         }
-    }
-
-    fn recent_losses(&self, now: Moment) -> usize {
-        let times = self.retransmitted.into_iter().flatten();
-        times.filter(|at| now < *at + LOSS_MEMORY).count()
     }
 
     /// `cpu` is what the apiserver's node says now.
@@ -103,7 +104,10 @@ impl StrainRecord {
     }
 
     pub(super) fn note_left_as_slow(&mut self, now: Moment) {
-        self.left_until = now + NO_RETURN_TIME;
+        if count_recent(self.left, now, DEPARTURE_GAP) == 0 {
+            self.left[1] = self.left[0];
+        }
+        self.left[0] = Some(now);
     }
 
     /// Lets another `share` of the nodes have their turn. `lot` (0 to 1) places this node among them.
@@ -119,4 +123,9 @@ impl StrainRecord {
     pub(super) fn needs_explanation(&mut self) -> bool {
         !std::mem::replace(&mut self.is_explained, true)
     }
+}
+
+fn count_recent(times: [Option<Moment>; 2], now: Moment, memory: Duration) -> usize {
+    let times = times.into_iter().flatten();
+    times.filter(|at| now < *at + memory).count()
 }

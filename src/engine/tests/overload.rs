@@ -189,18 +189,20 @@ fn an_apiserver_that_boots_or_wakes_is_not_slow() {
 }
 
 #[test]
-fn an_apiserver_that_has_woken_can_take_the_clients_of_a_saturated_one() {
+fn apiservers_that_wake_from_a_freeze_use_up_no_departure() {
     let mut node = node_with(1, [IDLE; 3]);
-    node.servers = [(apiserver(1), Server::Hung), (apiserver(3), Server::Silent)].into();
-    play(&mut node, [IDLE, IDLE, None], 8);
-    node.announce(1, ApiserverState::NoAnswer);
-    play(&mut node, [IDLE, IDLE, None], 4);
-    node.set(1, Server::Status(200));
-    play(&mut node, [IDLE, IDLE, None], 3);
-    node.announce(1, ApiserverState::Ready);
-    play(&mut node, [IDLE, IDLE, None], 40);
+    for number in [1, 3] {
+        node.set(number, Server::Hung);
+        play(&mut node, [IDLE; 3], 8);
+        node.announce(number, ApiserverState::NoAnswer);
+        play(&mut node, [IDLE; 3], 4);
+        node.set(number, Server::Status(200));
+        play(&mut node, [IDLE; 3], 3);
+        node.announce(number, ApiserverState::Ready);
+        play(&mut node, [IDLE; 3], 40);
+    }
     node.set(2, LATE);
-    play(&mut node, [IDLE, FULL, None], FAILOVER_TIME.as_secs());
+    play(&mut node, [IDLE, FULL, IDLE], FAILOVER_TIME.as_secs());
     assert!(has_left(&node, 2));
 }
 
@@ -243,50 +245,51 @@ fn evicted_clients_and_pods_go_only_where_they_have_room() {
 }
 
 #[test]
-fn a_cause_that_follows_its_clients_does_not_return_for_five_minutes() {
-    let mut node = node_with(1, [IDLE; 3]);
-    let mut carry_to = |number: u8, seconds| {
-        let mut figures = [IDLE; 3];
-        figures[usize::from(number) - 1] = FULL;
-        node.servers = [(apiserver(number), LATE)].into();
-        play(&mut node, figures, seconds);
-        (has_left(&node, number), stays(&node))
-    };
-    assert_eq!(carry_to(1, 15), (true, vec![]));
-    assert_eq!(carry_to(2, 15), (true, vec![]));
-    assert_eq!(carry_to(3, 270), (false, vec![StayReason::WouldReturn]));
-    assert!(carry_to(3, 30).0);
+fn a_cause_that_follows_its_clients_is_moved_twice_in_five_minutes() {
+    for [second, third] in [[2, 3], [2, 1]] {
+        let mut node = node_with(1, [IDLE; 3]);
+        let mut carry_to = |number: u8, seconds| {
+            let mut figures = [IDLE; 3];
+            figures[usize::from(number) - 1] = FULL;
+            node.servers = [(apiserver(number), LATE)].into();
+            node.effects.clear();
+            play(&mut node, figures, seconds);
+            (has_left(&node, number), stays(&node))
+        };
+        assert_eq!(carry_to(1, 15), (true, vec![]));
+        assert_eq!(carry_to(second, 25), (true, vec![]));
+        assert_eq!(carry_to(third, 260), (false, vec![StayReason::MovedTwice]));
+        assert!(carry_to(third, 30).0);
+    }
 }
 
 #[test]
-fn only_the_clients_of_a_saturated_apiserver_wait_five_minutes_to_return() {
-    for (first, second, returns) in [
-        (FULL, FALLEN, true),
-        (FALLEN, FALLEN, true),
-        (FALLEN, None, true),
-        (FULL, FULL, false),
-        (FALLEN, FULL, false),
-    ] {
+fn only_a_saturation_limits_the_departures_and_one_may_be_undone() {
+    for (third, leaves) in [(FALLEN, true), (None, true), (FULL, false)] {
         let mut node = node_with(1, [IDLE; 3]);
-        node.servers = [(apiserver(1), LATE), (apiserver(3), Server::Silent)].into();
-        play(&mut node, [first, IDLE, None], 15);
-        assert!(has_left(&node, 1), "{first:?}");
-        node.servers = [(apiserver(2), LATE), (apiserver(3), Server::Silent)].into();
-        play(&mut node, [IDLE, second, None], 30);
-        assert_eq!(has_left(&node, 2), returns, "{first:?} {second:?}");
+        for (number, own, is_expected) in [(1, FULL, true), (2, FULL, true), (1, third, leaves)] {
+            let mut figures = [IDLE, IDLE, None];
+            figures[usize::from(number) - 1] = own;
+            node.servers = [(apiserver(number), LATE), (apiserver(3), Server::Silent)].into();
+            node.effects.clear();
+            play(&mut node, figures, 30);
+            assert_eq!(has_left(&node, number), is_expected, "{third:?} {number}");
+        }
     }
 }
 
 #[test]
 fn an_eviction_that_a_pause_has_held_back_refuses_no_later_failover() {
     let mut node = node_with(1, [IDLE; 3]);
-    node.handle(Event::PausedUntil(node.now + secs(20)));
-    node.servers = [(apiserver(1), LATE), (apiserver(3), Server::Silent)].into();
-    play(&mut node, [FULL, IDLE, None], 15);
-    node.set(1, Server::Status(200));
-    play(&mut node, [IDLE, IDLE, None], 15);
+    node.handle(Event::PausedUntil(node.now + secs(35)));
+    for (number, figures) in [(1, [FULL, IDLE, IDLE]), (3, [IDLE, IDLE, FULL])] {
+        node.servers = [(apiserver(number), LATE)].into();
+        play(&mut node, figures, 15);
+    }
+    node.servers.clear();
+    play(&mut node, [IDLE; 3], 15);
     node.set(2, LATE);
-    play(&mut node, [IDLE, FULL, None], FAILOVER_TIME.as_secs());
+    play(&mut node, [IDLE, FULL, IDLE], FAILOVER_TIME.as_secs());
     assert_eq!((has_left(&node, 1), has_left(&node, 2)), (false, true));
 }
 
