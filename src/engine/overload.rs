@@ -168,21 +168,15 @@ fn earlier_departures(endpoint: &Assessment, all: &[Assessment]) -> usize {
 }
 
 /// Whether `target` gets a share of `load`. Clients spread evenly, so they go to as many targets as can take
-/// an even share, or else to those with a margin, or else to all.
+/// an even share, or else to the one with most headroom.
 fn gets_clients(target: Cpu, all: &[Cpu], load: f64) -> bool {
+    let headrooms = || all.iter().map(|cpu| cpu.headroom());
     let takes_share = |least: &u32| {
-        let count = all.iter().filter(|cpu| cpu.headroom() >= *least).count();
+        let count = headrooms().filter(|headroom| headroom >= least).count();
         load < f64::from(*least) * count as f64
     };
-    match all
-        .iter()
-        .map(|cpu| cpu.headroom())
-        .filter(takes_share)
-        .min()
-    {
-        Some(least) => target.headroom() >= least,
-        None => target.has_margin() || !all.iter().any(|cpu| cpu.has_margin()),
-    }
+    let least = headrooms().filter(takes_share).min().or(headrooms().max());
+    Some(target.headroom()) >= least
 }
 
 /// Whether the nodes may soon have to decide about an apiserver, so that they need fresh figures.

@@ -225,6 +225,7 @@ fn evicted_clients_and_pods_go_only_where_they_have_room() {
         ([FULL, FULL, IDLE], false),
         ([FULL, FULL, IDLE], true),
         ([FULL, BUSY, IDLE], false),
+        ([FULL, BUSY, Some([100, 100, 900])], false),
         ([HALF_FULL, FULL, Some([300, 300, 700])], false),
     ] {
         let mut node = node_with(1, figures);

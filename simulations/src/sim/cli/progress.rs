@@ -7,7 +7,7 @@ use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 
 use crate::sim::plan::Plan;
 
-/// An optimised build takes several minutes, and then runs about six times as fast.
+/// An optimised build takes several minutes, and then runs about ten times as fast.
 const WORTH_OPTIMISING: Duration = Duration::from_mins(10);
 /// The estimate of the time left is poor before this.
 const WARM_UP: Duration = Duration::from_secs(10);
