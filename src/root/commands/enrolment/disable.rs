@@ -195,8 +195,7 @@ fn refusal(status: &Status) -> Option<String> {
     let (mut faults, mut unchecked) = (Vec::new(), Vec::new());
     for redirect in status.active_redirects() {
         let address = redirect.address;
-        let mut upstreams = status.upstreams.iter();
-        match upstreams.find(|upstream| upstream.endpoint.addr() == address) {
+        match status.upstream(address) {
             Some(upstream) if upstream.is_usable() => return None,
             Some(upstream) => {
                 let state = upstream.state.as_str();
