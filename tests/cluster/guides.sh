@@ -22,6 +22,31 @@ output_of() {
 
 follow() { quietly output_of "$@"; }
 
+# recipe ANCHOR FILE: prints a recipe of the guide, with the address and the checksum of this file in /shared.
+recipe() { block "automation#$1" yaml | sed "s|https://packages.example.com\S*|file:///shared/$2|; s|CHECKSUM|$(sha256sum <"$2" | cut -d' ' -f1)|"; }
+
+# prepare_ansible "WORKER...": lets `play` reach the control-plane nodes and these workers.
+prepare_ansible() {
+    printf '%s\n' '[control_plane]' $control_planes '[workers]' $1 >inventory
+    # The last two arguments of ssh are the machine and the command.
+    printf '#!/bin/bash\nexec on "${@: -2}"\n' | install /dev/stdin ssh
+    cat >ansible.cfg <<-EOF
+		[defaults]
+		inventory = inventory
+		remote_user = root
+		interpreter_python = /usr/bin/python3
+		internal_poll_interval = 0.1
+		[ssh_connection]
+		ssh_executable = $PWD/ssh
+		transfer_method = piped
+		pipelining = true
+	EOF
+    # Each task of apt would spend ten seconds on reading these lists.
+    each "$control_planes $1" on 'rm -rf /var/lib/apt/lists/*'
+}
+
+play() { HOME=/run LC_ALL=C.UTF-8 ansible-playbook playbook.yaml; }
+
 make_keyrings() {
     follow cp-1 manual#make-the-keyrings
     on cp-1 cp signing-keyring verify-only-keyring /shared

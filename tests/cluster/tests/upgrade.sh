@@ -1,4 +1,4 @@
-# A cluster that runs the last release is upgraded node by node, and one node rolls back. Needs what `.ci/run upgrade` builds.
+# A cluster that runs the last release is upgraded node by node. Two nodes roll back, and the playbook upgrades them again. Needs what `.ci/run upgrade` builds.
 source "$(dirname "$0")/../guides.sh"
 source "$here/pods.sh"
 
@@ -121,6 +121,22 @@ pause_and_events() {
     output_of cp-1 incidents#see-what-happened
 }
 
+# With the guide's changes for a cluster that the playbook has not installed.
+upgrade_with_playbook() {
+    local before pods node
+    step "The playbook upgrades the cluster, which keeps its flags and its connections"
+    recipe ansible new.deb | sed '/name: Configure prismesh/,/admin:/d; s/ --pods//; s/serial: .*/serial: 1/' >playbook.yaml
+    prepare_ansible "$workers"
+    recover
+    before=$(connections_of worker-1)
+    pods=$(count_events connected $workers)
+    quietly play
+    for node in $protected; do runs "$node" new; done
+    each "$protected" is_protected
+    lacks . comm -23 <(echo "$before") <(connections_of worker-1)
+    [[ $(count_events connected $workers) == "$pods" ]]
+}
+
 create_cluster "$workers"
 start_add_ons "$protected"
 step "Install the last release, and enable it with --pods"
@@ -159,3 +175,4 @@ lacks 'resets are paused' on worker-1 prismesh status
 changes_nothing worker-1
 status_works
 rotate_on cp-2
+upgrade_with_playbook

@@ -33,9 +33,6 @@ ends_with() {
 # refuses MACHINE PATTERN: `enable` fails with this reason, and leaves the machine as it was.
 refuses() { changes_nothing "$1" fails_with "$2" on "$1" prismesh enable --pods; }
 
-# recipe ANCHOR FILE: prints a recipe of the guide, with the address and the checksum of this file in /shared.
-recipe() { block "automation#$1" yaml | sed "s|https://packages.example.com\S*|file:///shared/$2|; s|CHECKSUM|$(sha256sum <"$2" | cut -d' ' -f1)|"; }
-
 # The node is protected, and can be scraped from another machine.
 follows_recipe() {
     is_protected "$1"
@@ -267,23 +264,7 @@ disable() {
 ansible() {
     step "The playbook enables prismesh on all nodes, and a second run changes nothing"
     recipe ansible packages/*_amd64.deb >playbook.yaml
-    printf '%s\n' '[control_plane]' $control_planes '[workers]' $workers >inventory
-    # The last two arguments of ssh are the machine and the command.
-    printf '#!/bin/bash\nexec on "${@: -2}"\n' | install /dev/stdin ssh
-    cat >ansible.cfg <<-EOF
-		[defaults]
-		inventory = inventory
-		remote_user = root
-		interpreter_python = /usr/bin/python3
-		internal_poll_interval = 0.1
-		[ssh_connection]
-		ssh_executable = $PWD/ssh
-		transfer_method = piped
-		pipelining = true
-	EOF
-    # Each task of apt would spend ten seconds on reading these lists.
-    each "$protected" on 'rm -rf /var/lib/apt/lists/*'
-    play() { HOME=/run LC_ALL=C.UTF-8 ansible-playbook playbook.yaml; }
+    prepare_ansible "$workers"
     quietly play
     each "$protected" follows_recipe
     within 90 has_seeds worker-1 11 12 13
