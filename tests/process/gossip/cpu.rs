@@ -6,7 +6,8 @@ use std::path::Path;
 use lab::process::command;
 use lab::quota::Quota;
 
-use crate::support::gossip_cluster::GossipCluster;
+use crate::commands::doctor::checks;
+use crate::support::gossip_cluster::{GossipCluster, control_plane_agent};
 use crate::support::*;
 
 const LOAD: &str = "prismesh_upstream_cpu_load_cores";
@@ -45,6 +46,49 @@ async fn a_worker_shows_the_load_of_a_busy_apiserver_and_what_its_quota_leaves()
     let log = cluster.control_plane.log();
     ensure!(log.contains(&measured), "{log}");
     Ok(())
+}
+
+#[tokio::test]
+#[ignore = "takes 11 minutes"]
+async fn every_report_warns_if_a_failover_has_not_fitted_for_ten_minutes() -> Result<()> {
+    const HEADROOM: &str = "prismesh_failover_headroom_cores";
+    const WARNING: &str = "cores for a failover from";
+    if Need::Root.is_missing() {
+        return Ok(());
+    }
+    let cluster = GossipCluster::start().await?;
+    let other = cluster.env.start_apiserver(12).await?;
+    let settings = control_plane_agent(&cluster.env, "second", 43, 12);
+    let agent = settings.start_ready(&[11, 12]).await?;
+
+    // The reconnections of three nodes alone need more than this.
+    let quotas = [
+        Quota::start(&cluster.apiserver, 0.02)?,
+        Quota::start(&other, 0.02)?,
+    ];
+    let is_short = agent.wait_for_metric(HEADROOM, 3 * START_TIMEOUT, |cores| cores < 0.0);
+    is_short.await?;
+    let warns = async || {
+        sleep(secs(5)).await;
+        agent.notes().await.contains(WARNING)
+    };
+    let waited = agent.wait_until("the warning", secs(900), warns).await?;
+    ensure!(waited > secs(540), "a warning after {waited:?}");
+
+    let admin = agent.admin.to_string();
+    for report in [
+        run_prismesh(&["status", "--admin", &admin])?.1,
+        run_prismesh(&["status", "--cluster", "--admin", &admin])?.1,
+        lab::status::admin_page(agent.admin, "/cluster").await?,
+        serde_json::to_string(&checks(&settings)?)?,
+    ] {
+        ensure!(unwrapped(&report).contains(WARNING), "{report}");
+    }
+
+    drop(quotas);
+    let has_ended = async || agent.has_no_note(WARNING).await;
+    let waited = agent.wait_until("the warning's end", secs(300), has_ended);
+    waited.await.map(drop)
 }
 
 /// The cgroups of kubeadm on a node with two cores, and their weights.
