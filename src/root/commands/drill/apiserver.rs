@@ -155,7 +155,7 @@ impl Failover {
         let mut lines = vec![match all {
             0 => "host-network clients: none used it, so their failover is untested".to_owned(),
             _ => format!(
-                "host-network connections that left it, of {all}: {}",
+                "host-network connections that moved: {} (of {all})",
                 on_node.describe()
             ),
         }];
@@ -234,7 +234,7 @@ mod tests {
         failover.update(at(1), &status([1, 1, 1], 8), Duration::from_secs(15));
         failover.check().unwrap();
         let expected = [
-            "host-network connections that left it, of 3: 1 within 6.0 s, 1 later",
+            "host-network connections that moved: 1 within 6.0 s, 1 later (of 3)",
             "1 stayed, as connections without HTTP/2 do for 30 s",
             "connections of pods that were reset: 1 within 6.0 s",
         ];
