@@ -79,7 +79,7 @@ async fn every_report_warns_if_a_failover_has_not_fitted_for_ten_minutes() -> Re
     for report in [
         run_prismesh(&["status", "--admin", &admin])?.1,
         run_prismesh(&["status", "--cluster", "--admin", &admin])?.1,
-        lab::status::admin_page(agent.admin, "/cluster").await?,
+        lab::status::admin_page(agent.admin, "/cluster.json").await?,
         serde_json::to_string(&checks(&settings)?)?,
     ] {
         ensure!(unwrapped(&report).contains(WARNING), "{report}");
