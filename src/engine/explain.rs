@@ -33,6 +33,12 @@ pub struct Explanation {
     pub rtt_via_peer_ms: Option<f64>,
     /// The number of connections from this node to the endpoint.
     pub connections: u32,
+    /// Those of them that use HTTP/2, which a failover resets at once. The proxy counts these.
+    #[serde(default)]
+    pub http2_connections: u32,
+    /// The connections that failovers have reset since the agent started. The proxy counts these too.
+    #[serde(default)]
+    pub evictions: u64,
     /// Whether the endpoint may receive new connections.
     pub eligible: bool,
     /// Whether the endpoint is among the top-ranked ones, which new connections try first.
@@ -91,6 +97,8 @@ impl Explanation {
             rtt_ms: None,
             rtt_via_peer_ms: None,
             connections: 0,
+            http2_connections: 0,
+            evictions: 0,
             eligible: true,
             preferred: false,
             readiness_unknown: false,
@@ -148,6 +156,8 @@ impl Explanation {
             rtt_ms: monitor.latency.own_estimate().map(milliseconds),
             rtt_via_peer_ms: monitor.latency.via_peer.map(milliseconds),
             connections: monitor.connections,
+            http2_connections: 0,
+            evictions: 0,
             eligible: monitor.score.is_some(),
             preferred: monitor.score.is_some() && monitor.score == preferred,
             readiness_unknown: assessment.is_readiness_unknown(),

@@ -64,6 +64,7 @@ struct EndpointTraffic {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Totals {
     pub(super) open: u32,
+    pub(super) open_http2: u32,
     pub(super) to_upstream: u64,
     pub(super) to_client: u64,
 }
@@ -214,6 +215,7 @@ impl EndpointTraffic {
             .values()
             .fold(self.closed, |sum, connection| Totals {
                 open: sum.open + 1,
+                open_http2: sum.open_http2 + u32::from(connection.is_http2),
                 to_upstream: sum.to_upstream + connection.to_upstream(),
                 to_client: sum.to_client + connection.to_client(),
             })

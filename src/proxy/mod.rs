@@ -252,6 +252,7 @@ impl Proxy {
         for (endpoint, totals) in self.shared.clients.totals() {
             let upstream = counts.upstreams.entry(endpoint).or_default();
             upstream.open = totals.open;
+            upstream.open_http2 = totals.open_http2;
             upstream.to_upstream = totals.to_upstream;
             upstream.to_client = totals.to_client;
         }

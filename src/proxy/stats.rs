@@ -150,12 +150,22 @@ pub(crate) struct UpstreamCounts {
     pub dials: BTreeMap<DialOutcome, u64>,
     /// Currently established connections.
     pub open: u32,
+    /// Those of them whose client has offered HTTP/2.
+    pub open_http2: u32,
     /// Bytes from clients, including those of open connections.
     pub to_upstream: u64,
     /// Bytes to clients, including those of open connections.
     pub to_client: u64,
     /// Established connections that the proxy reset, by reason.
     pub resets: BTreeMap<ResetReason, u64>,
+}
+
+impl UpstreamCounts {
+    /// The resets that were not for rebalancing.
+    pub(crate) fn evictions(&self) -> u64 {
+        let rebalanced = self.resets.get(&ResetReason::Rebalanced).unwrap_or(&0);
+        self.resets.values().sum::<u64>() - rebalanced
+    }
 }
 
 /// Maximum number of upstreams to keep counters for. The limit is needed because a dial that

@@ -143,6 +143,8 @@ fn a_status() -> Status {
             rtt_ms: Some(0.4),
             rtt_via_peer_ms: None,
             connections: 2,
+            http2_connections: 1,
+            evictions: 3,
             preferred: true,
             eligible: true,
             readiness_unknown: false,
@@ -309,7 +311,7 @@ async fn the_status_is_json_with_the_documented_fields() {
         *upstream,
         serde_json::json!({"endpoint": "10.0.0.1:6443", "state": "ready", "sources": ["gossip"], "rtt_ms": 0.4, "rtt_via_peer_ms": null,
             "reason": "",
-            "connections": 2, "preferred": true, "eligible": true,
+            "connections": 2, "http2_connections": 1, "evictions": 3, "preferred": true, "eligible": true,
             "readiness_unknown": false, "lacks_http2": false, "last_resort": false, "unsigned": false, "state_s": 0, "unready_s": 0,
             "cpu": null, "clients_stay": false})
     );

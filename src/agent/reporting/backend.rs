@@ -100,8 +100,12 @@ impl admin::Backend for SharedState {
             // response.
             self.verdict_wanted.notify_one();
             let (keys, peers) = self.keys_and_peers();
-            let mut upstreams = engine.endpoints;
+            let (mut upstreams, proxy) = (engine.endpoints, self.proxy.stats());
             for upstream in &mut upstreams {
+                if let Some(counts) = proxy.upstreams.get(&upstream.endpoint) {
+                    upstream.http2_connections = counts.open_http2;
+                    upstream.evictions = counts.evictions();
+                }
                 if upstream.state == HealthState::NotReady
                     && let Some(problem) = self.world.prober.validity_problem(upstream.endpoint)
                 {

@@ -150,7 +150,7 @@ impl SharedState {
             .update(self.world.clock.now(), headroom)?;
         Some(Finding::warning(
             reason,
-            "add CPU, or controllers can lose their leases in it",
+            "add CPU, or controllers can then lose their leases",
         ))
     }
 

@@ -23,12 +23,15 @@ pub(super) fn choose(config: &Config, status: &Status, wanted: Option<&str>) -> 
         .any(|redirect| redirect.state == RedirectState::Local);
     ensure!(
         !config.is_control_plane() && !holds_vip,
-        "other nodes depend on this one; run the drill on a worker that has no VIP"
+        "other nodes depend on a control-plane node, and on the holder of a VIP; run the drill on a worker that has no VIP"
     );
     ensure!(
-        config.evict && status.paused_s.is_none(),
-        "this node resets no connections now, so its controllers would lose their leases; \
-         end the pause, or remove `evict: false`"
+        config.evict,
+        "resets are off, so this node's controllers would lose their leases; remove `evict: false`"
+    );
+    ensure!(
+        status.paused_s.is_none(),
+        "resets are paused, so this node's controllers would lose their leases; end the pause with `prismesh resume`"
     );
     let mut ready = Vec::from_iter(&status.upstreams);
     ready.retain(|upstream| upstream.is_usable() && status.is_apiserver(upstream.endpoint.addr()));
@@ -68,10 +71,16 @@ pub(super) fn choose(config: &Config, status: &Status, wanted: Option<&str>) -> 
 pub(super) struct Failover {
     /// The connections through the agent that the apiserver had at the start.
     pub(super) connections: u32,
-    /// Those of them that have ended, in time for a leader and later.
+    /// Those of them that the agent has reset, in time for a leader and later.
     on_node: Resets,
     /// [`None`] without `--pods`.
     in_pods: Option<Resets>,
+    /// The connections with HTTP/2 that were still open at [`RENEW_DEADLINE_S`]; [`None`] until then.
+    overdue: Option<u32>,
+    #[serde(skip)]
+    without_http2: u32,
+    #[serde(skip)]
+    earlier_on_node: u64,
     #[serde(skip)]
     earlier_in_pods: u64,
 }
@@ -95,6 +104,10 @@ impl Resets {
         }
     }
 
+    fn is_empty(&self) -> bool {
+        self.in_time + self.late == 0
+    }
+
     fn describe(&self) -> String {
         let in_time = match self.took_s {
             Some(seconds) => format!("{} within {seconds:.1} s", self.in_time),
@@ -109,36 +122,37 @@ impl Resets {
 
 impl Failover {
     pub(super) fn new(address: SocketAddr, status: &Status) -> Failover {
+        let (connections, http2, evictions) = counts(address, status);
         Failover {
-            connections: status
-                .upstream(address)
-                .map_or(0, |upstream| upstream.connections),
+            connections,
             on_node: Resets::default(),
             in_pods: status.pods.as_ref().map(|_| Resets::default()),
+            overdue: None,
+            without_http2: connections.saturating_sub(http2),
+            earlier_on_node: evictions,
             earlier_in_pods: status.pods.as_ref().map_or(0, |pods| pods.resets),
         }
     }
 
     pub(super) fn update(&mut self, address: SocketAddr, status: &Status, elapsed: Duration) {
-        let now = Failover::new(address, status);
-        self.on_node.update(
-            self.connections.saturating_sub(now.connections).into(),
-            elapsed,
-        );
-        if let Some(in_pods) = &mut self.in_pods {
-            in_pods.update(
-                now.earlier_in_pods.saturating_sub(self.earlier_in_pods),
-                elapsed,
-            );
+        let (connections, http2, evictions) = counts(address, status);
+        self.without_http2 = connections.saturating_sub(http2);
+        if elapsed.as_secs_f64() >= RENEW_DEADLINE_S {
+            self.overdue.get_or_insert(http2);
+        }
+        self.on_node
+            .update(evictions.saturating_sub(self.earlier_on_node), elapsed);
+        if let (Some(in_pods), Some(pods)) = (&mut self.in_pods, &status.pods) {
+            in_pods.update(pods.resets.saturating_sub(self.earlier_in_pods), elapsed);
         }
     }
 
-    /// Fails if the failover came too late for a leader. Sessions stay on purpose, and the agent's status
-    /// does not tell them from other connections. So some that stay fail no drill, and are only reported.
+    /// Fails if the failover came too late for a leader. Connections without HTTP/2 stay on purpose, and are
+    /// only reported.
     pub(super) fn check(&self) -> Result<()> {
         ensure!(
-            self.connections == 0 || self.on_node.in_time > 0,
-            "no connection through the agent has left the apiserver within the {RENEW_DEADLINE_S} s that a \
+            self.overdue == Some(0),
+            "connections with HTTP/2 have stayed on the apiserver beyond the {RENEW_DEADLINE_S} s that a \
              controller has for its lease"
         );
         ensure!(
@@ -150,23 +164,25 @@ impl Failover {
         Ok(())
     }
 
+    /// Empty if the drill has ended before a failover was due.
     pub(super) fn lines(&self) -> Vec<String> {
-        let (all, on_node) = (self.connections, &self.on_node);
-        let mut lines = vec![match all {
-            0 => "host-network clients: none used it, so their failover is untested".to_owned(),
-            _ => format!(
-                "host-network connections that moved: {} (of {all})",
-                on_node.describe()
-            ),
+        let Some(overdue) = self.overdue else {
+            return Vec::new();
+        };
+        let mut lines = vec![if self.on_node.is_empty() && overdue == 0 {
+            "host-network clients: none had to move, so their failover is untested".to_owned()
+        } else {
+            let (moved, all) = (self.on_node.describe(), self.connections);
+            format!("host-network connections that moved: {moved} (of {all})")
         }];
-        let stayed = u64::from(all).saturating_sub(on_node.in_time + on_node.late);
-        if stayed > 0 {
+        if self.without_http2 > 0 {
             lines.push(format!(
-                "{stayed} stayed, as connections without HTTP/2 do for 30 s"
+                "{} without HTTP/2 stayed, as such connections do for 30 s",
+                self.without_http2
             ));
         }
         lines.push(match &self.in_pods {
-            Some(resets) if resets.in_time + resets.late == 0 => {
+            Some(resets) if resets.is_empty() => {
                 "pods: no connection was reset, so their failover is untested".to_owned()
             }
             Some(resets) => format!("connections of pods that were reset: {}", resets.describe()),
@@ -174,6 +190,17 @@ impl Failover {
         });
         lines
     }
+}
+
+/// The connections to an apiserver, those of them with HTTP/2, and its evictions so far.
+fn counts(address: SocketAddr, status: &Status) -> (u32, u32, u64) {
+    status.upstream(address).map_or((0, 0, 0), |upstream| {
+        (
+            upstream.connections,
+            upstream.http2_connections,
+            upstream.evictions,
+        )
+    })
 }
 
 #[cfg(test)]
@@ -225,31 +252,75 @@ mod tests {
         assert!(refusal(&status, None).contains("end the pause"));
     }
 
+    /// Plays a drill. Each moment has its second, the first apiserver's connections with and without HTTP/2,
+    /// and the resets so far on the node and in pods.
+    fn drill(moments: &[(u64, [u32; 2], [u64; 2])]) -> Failover {
+        let mut failover = None;
+        for &(second, [http2, others], [on_node, in_pods]) in moments {
+            let mut status = status([http2 + others, 0, 0], 7 + in_pods);
+            status.upstreams[0].http2_connections = http2;
+            status.upstreams[0].evictions = 5 + on_node;
+            let failover = failover.get_or_insert_with(|| Failover::new(at(1), &status));
+            failover.update(at(1), &status, Duration::from_secs(second));
+        }
+        failover.unwrap()
+    }
+
     #[test]
     fn a_failover_passes_only_within_a_leaders_deadline() {
-        let mut failover = Failover::new(at(1), &status([3, 0, 0], 7));
-        failover.update(at(1), &status([3, 0, 0], 7), Duration::from_secs(5));
-        assert!(failover.check().is_err());
-        failover.update(at(1), &status([2, 1, 0], 8), Duration::from_secs(6));
-        failover.update(at(1), &status([1, 1, 1], 8), Duration::from_secs(15));
+        let failover = drill(&[
+            (0, [2, 1], [0, 0]),
+            (6, [0, 1], [2, 1]),
+            (15, [0, 1], [2, 2]),
+        ]);
         failover.check().unwrap();
         let expected = [
-            "host-network connections that moved: 1 within 6.0 s, 1 later (of 3)",
-            "1 stayed, as connections without HTTP/2 do for 30 s",
-            "connections of pods that were reset: 1 within 6.0 s",
+            "host-network connections that moved: 2 within 6.0 s (of 3)",
+            "1 without HTTP/2 stayed, as such connections do for 30 s",
+            "connections of pods that were reset: 1 within 6.0 s, 1 later",
         ];
         assert_eq!(failover.lines(), expected);
 
-        for (before, after) in [(3, 7), (0, 8)] {
-            let mut late = Failover::new(at(1), &status([before, 0, 0], 7));
-            late.update(at(1), &status([0, 0, 3], after), Duration::from_secs(11));
-            assert!(late.check().is_err(), "{late:?}");
+        let late_on_node = [
+            (0, [2, 0], [0, 0]),
+            (6, [1, 0], [1, 0]),
+            (10, [1, 0], [1, 0]),
+            (11, [0, 0], [2, 0]),
+        ];
+        assert!(drill(&late_on_node).check().is_err());
+        let late_in_pods = [(0, [0, 0], [0, 0]), (11, [0, 0], [0, 1])];
+        assert!(drill(&late_in_pods).check().is_err());
+    }
+
+    #[test]
+    fn connections_that_their_clients_close_are_no_failover() {
+        let paused = drill(&[
+            (0, [4, 0], [0, 0]),
+            (3, [1, 0], [0, 0]),
+            (19, [1, 0], [0, 0]),
+        ]);
+        assert!(paused.check().is_err());
+        assert!(paused.lines()[0].contains("moved: none"), "{paused:?}");
+    }
+
+    #[test]
+    fn clients_that_no_failover_would_move_leave_it_untested() {
+        for (before, after) in [([0, 3], [0, 3]), ([2, 0], [0, 0])] {
+            let failover = drill(&[(0, before, [0, 0]), (3, after, [0, 0]), (19, after, [0, 0])]);
+            failover.check().unwrap();
+            assert!(failover.lines()[0].ends_with("is untested"), "{failover:?}");
         }
     }
 
     #[test]
+    fn a_drill_that_ends_before_the_deadline_reports_no_failover() {
+        let lines = drill(&[(0, [1, 1], [0, 0]), (2, [1, 1], [0, 0])]).lines();
+        assert_eq!(lines, [""; 0]);
+    }
+
+    #[test]
     fn a_drill_without_clients_says_what_is_untested() {
-        let lines = Failover::new(at(1), &status([0, 2, 0], 7)).lines();
+        let lines = drill(&[(0, [0, 0], [0, 0]), (19, [0, 0], [0, 0])]).lines();
         assert!(lines.len() == 2 && lines.iter().all(|line| line.ends_with("is untested")));
     }
 }

@@ -50,7 +50,7 @@ pub(crate) struct Drill {
     /// Do not ask
     #[arg(long)]
     yes: bool,
-    /// Print only the result, as JSON
+    /// Print only the result, as JSON. Needs --yes
     #[arg(long, requires = "yes")]
     json: bool,
 }
@@ -253,7 +253,7 @@ impl DrillResult {
             ));
             text.paragraph(match config.steer_pods {
                 Some(_) => "So are the connections of pods to it, which ends their sessions, such as a CI runner's `exec`. \
-                            A program that dials its own address, and a pod that is not covered, lose it meanwhile.",
+                            A program that dials that apiserver directly, and a pod that is not covered, lose it meanwhile.",
                 None => "Pods are not cut, because --pods is off.",
             });
         } else {
@@ -283,7 +283,7 @@ impl DrillResult {
                 text.item(Tone::Good.paint("passed:"), 8, &result);
             }
             Some(failure) => {
-                let result = format!("{failure}. The cut has ended.");
+                let result = format!("{failure}. This drill blocks nothing now.");
                 text.item(Tone::Bad.paint("failed:"), 8, &result);
             }
         }
