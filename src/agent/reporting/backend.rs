@@ -103,6 +103,8 @@ impl admin::Backend for SharedState {
             let (mut upstreams, proxy) = (engine.endpoints, self.proxy.stats());
             for upstream in &mut upstreams {
                 if let Some(counts) = proxy.upstreams.get(&upstream.endpoint) {
+                    // The engine's count can be some seconds old.
+                    upstream.connections = counts.open;
                     upstream.http2_connections = counts.open_http2;
                     upstream.evictions = counts.evictions();
                 }

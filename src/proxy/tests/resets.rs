@@ -57,6 +57,11 @@ async fn a_degraded_endpoint_keeps_the_connections_that_cannot_resume() {
     let mut fixture = Fixture::new(&[(1, Answers)]);
     let _exec = fixture.served_client().await.0;
     let mut watch = http2_client(&fixture).await;
+    let counts = |fixture: &Fixture| {
+        let counts = &fixture.proxy.stats().upstreams[&endpoint(1)];
+        (counts.open, counts.open_http2, counts.evictions())
+    };
+    assert_eq!(counts(&fixture), (2, 1, 0));
     let eviction = Eviction {
         reason: ResetReason::Degraded,
         quiet_time_of_http2: ms(0),
@@ -67,6 +72,7 @@ async fn a_degraded_endpoint_keeps_the_connections_that_cannot_resume() {
         .reset(endpoint(1), ResetOrder::Evict(eviction));
     assert_eq!(read_to_close(&mut watch).await.1, StreamEnd::Reset);
     sleep(ms(1_000)).await;
+    assert_eq!(counts(&fixture), (1, 0, 1));
     assert_eq!(results(&mut fixture), [(1, 1)]);
 }
 
