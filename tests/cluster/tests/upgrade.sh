@@ -37,26 +37,36 @@ connections_of() {
     on "$1" ss -Htnp state established dst 10.88.0.10:6443 | awk '$5 ~ /"(kubelet|kube-proxy|curl)"/ { print $3 }' | sort
 }
 
-# change MACHINE BUILD: installs that package by the guide. No connection may end, and a watch without HTTP/2 goes on.
+# keeps_connections MACHINE COMMAND...: the command ends no connection of that node's clients, or of any pod.
+keeps_connections() {
+    local before pods
+    before=$(connections_of "$1")
+    [[ $before ]]
+    pods=$(count_events connected $workers)
+    "${@:2}"
+    lacks . comm -23 <(echo "$before") <(connections_of "$1")
+    [[ $(count_events connected $workers) == "$pods" ]]
+    echo "        $(wc -l <<<"$before") connections have stayed open"
+}
+
+# install_by_guide MACHINE BUILD: the watch that `change` has started goes on.
+install_by_guide() {
+    local marker=marker-$SRANDOM
+    follow "$1" maintenance#upgrade-prismesh "PACKAGE=/shared/$2.deb"
+    within 30 runs "$1" "$2"
+    is_protected "$1"
+    quietly kubectl create configmap "$marker"
+    within 30 on "$1" grep "$marker" /run/watched
+}
+
+# change MACHINE BUILD: installs that package, while a client without HTTP/2 watches.
 change() {
-    local before pods marker=marker-$SRANDOM
     step "$1 changes to the $2 build"
     on "$1" "rm -f /run/watched; systemd-run --quiet --collect --unit watch curl --silent --http1.1 --no-buffer --output /run/watched \
         --cacert /shared/ca.crt --cert /shared/admin.crt --key /shared/admin.key 'https://10.88.0.10:6443/api/v1/namespaces/default/configmaps?watch=1'"
     within 30 on "$1" ls /run/watched
     is_redirected "$1" curl
-    before=$(connections_of "$1")
-    pods=$(count_events connected $workers)
-
-    follow "$1" maintenance#upgrade-prismesh "PACKAGE=/shared/$2.deb"
-    within 30 runs "$1" "$2"
-    is_protected "$1"
-
-    quietly kubectl create configmap "$marker"
-    within 30 on "$1" grep "$marker" /run/watched
-    lacks . comm -23 <(echo "$before") <(connections_of "$1")
-    [[ $(count_events connected $workers) == "$pods" ]]
-    echo "        $(wc -l <<<"$before") connections have stayed open"
+    keeps_connections "$1" install_by_guide "$1" "$2"
     on "$1" systemctl stop watch
 }
 
@@ -121,20 +131,20 @@ pause_and_events() {
     output_of cp-1 incidents#see-what-happened
 }
 
+install_by_playbook() {
+    local node
+    quietly play
+    for node in $protected; do runs "$node" new; done
+    each "$protected" is_protected
+}
+
 # With the guide's changes for a cluster that the playbook has not installed.
 upgrade_with_playbook() {
-    local before pods node
     step "The playbook upgrades the cluster, which keeps its flags and its connections"
     recipe ansible new.deb | sed '/name: Configure prismesh/,/admin:/d; s/ --pods//; s/serial: .*/serial: 1/' >playbook.yaml
     prepare_ansible "$workers"
     recover
-    before=$(connections_of worker-1)
-    pods=$(count_events connected $workers)
-    quietly play
-    for node in $protected; do runs "$node" new; done
-    each "$protected" is_protected
-    lacks . comm -23 <(echo "$before") <(connections_of worker-1)
-    [[ $(count_events connected $workers) == "$pods" ]]
+    keeps_connections worker-1 install_by_playbook
 }
 
 create_cluster "$workers"
