@@ -108,6 +108,18 @@ changes_nothing() {
     prints '^unchanged: ' on "$1" prismesh enable
 }
 
+choices_of() { on "$1" cat /var/lib/prismesh-root/enrolment.json | jq --sort-keys 'del(."redirects-loopback")'; }
+
+# The first `enable` after an upgrade only notes that a local proxy may now be redirected.
+keeps_choices() {
+    local before
+    before=$(choices_of "$1")
+    within 120 prints '^would change: /var/lib/prismesh-root/enrolment.json$' on "$1" prismesh enable --dry-run
+    keeps_connections "$1" quietly on "$1" prismesh enable
+    [[ $(choices_of "$1") == "$before" ]]
+    changes_nothing "$1"
+}
+
 events() { output_of cp-1 incidents#see-what-happened | tr -s '[:space:]' ' '; }
 
 pause_and_events() {
@@ -175,7 +187,7 @@ for node in worker-2 cp-2 cp-3; do change $node new; done
 pause_and_events
 recover
 step "enable finds the same choices in the release's files"
-for node in cp-2 worker-2; do changes_nothing $node; done
+for node in cp-2 worker-2; do keeps_choices $node; done
 
 change cp-1 released
 change worker-1 released
