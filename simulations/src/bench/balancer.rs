@@ -10,7 +10,7 @@ use lab::cluster::Cluster;
 use lab::fault::Target;
 use lab::kubernetes::build_go;
 
-use super::{Options, Suite, matches_any};
+use super::{Options, Suite};
 
 const PEERS: [(&str, Kind); 10] = [
     ("prismesh on top of nginx", Kind::PrismeshOnNginx),
@@ -79,10 +79,7 @@ pub(super) async fn find_all(prismesh: &Path, options: &Options) -> Result<Vec<B
         let name = program.display().to_string();
         found.push(Balancer::new(&name, Kind::Prismesh, program)?);
     }
-    for (name, kind) in PEERS {
-        if !matches_any(&options.peer, name) {
-            continue;
-        }
+    for (name, kind) in selected_peers(&options.peer) {
         let program = match kind {
             kind if kind.is_prismesh() || kind == Kind::Nothing => prismesh.to_owned(),
             Kind::KubePrism => {
@@ -95,6 +92,17 @@ pub(super) async fn find_all(prismesh: &Path, options: &Options) -> Result<Vec<B
         found.push(Balancer::new(name, kind, &program)?);
     }
     Ok(found)
+}
+
+/// The peers that these values of `--peer` select: all, if there is none.
+fn selected_peers(texts: &[String]) -> impl Iterator<Item = (&'static str, Kind)> {
+    let selects = |text: &str, name: &str| {
+        let is_whole_name = PEERS.iter().any(|(peer, _)| *peer == text);
+        name == text || (!is_whole_name && name.contains(text))
+    };
+    PEERS
+        .into_iter()
+        .filter(move |(name, _)| texts.is_empty() || texts.iter().any(|text| selects(text, name)))
 }
 
 pub(super) fn installed(name: &str) -> Result<PathBuf> {
@@ -252,4 +260,22 @@ fn haproxy_config(kind: Kind, listen: SocketAddr, apiservers: &[SocketAddr]) -> 
             timeout server 1h
             {servers}"
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_whole_name_selects_one_column_and_a_part_each_that_has_it() {
+        let names = |text: &str| -> Vec<_> {
+            let texts = [text.to_owned()];
+            selected_peers(&texts).map(|(name, _)| name).collect()
+        };
+        for (name, _) in PEERS {
+            assert_eq!(names(name), [name]);
+        }
+        assert_eq!(names("tuned"), ["tuned HAProxy", "tuned central HAProxy"]);
+        assert_eq!(selected_peers(&[]).count(), PEERS.len());
+    }
 }

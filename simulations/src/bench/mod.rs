@@ -47,7 +47,7 @@ pub struct Options {
     /// Run only the workloads and faults whose name contains this text. May be repeated
     #[arg(long, value_name = "TEXT")]
     only: Vec<String>,
-    /// Run only the other columns whose name contains this text. May be repeated
+    /// Run only the other column of this name, or else those whose name contains this text. May be repeated
     #[arg(long, value_name = "TEXT")]
     peer: Vec<String>,
     /// The prismesh to measure [default: builds the static program of a release]
@@ -200,6 +200,11 @@ async fn measure(options: &Options, balancers: &[Balancer], kubernetes: &Path) -
 impl Options {
     fn full_or_smoke<T>(&self, full: T, smoke: T) -> T {
         if self.smoke { smoke } else { full }
+    }
+
+    /// How often a fault is measured at most: see [`Results::attempt`].
+    fn attempts(&self) -> u8 {
+        self.full_or_smoke(3, 1)
     }
 
     /// Whether a workload or fault is selected. If so, prints its name as progress.
