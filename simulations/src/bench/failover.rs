@@ -32,7 +32,8 @@ const WATCHES: usize = APISERVERS.len() * WATCHES_PER_APISERVER;
 /// The most watches that are opened in order to get `WATCHES_PER_APISERVER` on each apiserver. The
 /// balancer chooses the apiserver, so some attempts are surplus.
 const MAX_WATCH_ATTEMPTS: usize = 400;
-const REQUEST_INTERVAL: Duration = millis(500);
+/// Each request costs a TLS handshake. More of them leave a small machine no CPU for a failover.
+const REQUEST_INTERVAL: Duration = secs(2);
 /// client-go's limit for a TLS handshake. Each trial adds the duration of its longest temporary
 /// fault.
 const REQUEST_TIMEOUT: Duration = secs(10);
