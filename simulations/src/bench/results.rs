@@ -194,6 +194,9 @@ impl Results {
         if let Some(busy) = self.busiest {
             text += &format!("\nDuring each fault, the machine was at most {busy}% busy.");
         }
+        if self.dropped > 0 {
+            text += &format!(" Dropped as busier, and repeated: {}.", self.dropped);
+        }
         text
     }
 }
@@ -293,6 +296,8 @@ mod tests {
             let counted = results.balancers.iter().map(|(busy, _)| busy.clone());
             assert!(counted.eq(kept.map(|busy| busy.to_string())), "{results:?}");
             assert_eq!(results.dropped as usize, measured.len() - kept.len());
+            let mentions_it = results.report(Suite::Failover).contains("Dropped");
+            assert_eq!(mentions_it, measured.len() > kept.len());
         }
         Ok(())
     }

@@ -110,7 +110,7 @@ changes_nothing() {
 
 choices_of() { on "$1" cat /var/lib/prismesh-root/enrolment.json | jq --sort-keys 'del(."redirects-loopback")'; }
 
-# The first `enable` after an upgrade only notes that a local proxy may now be redirected.
+# The first `enable` after 0.1.0-rc.2 only notes that a local proxy may now be redirected. After a later release, use `changes_nothing` alone.
 keeps_choices() {
     local before
     before=$(choices_of "$1")
