@@ -172,8 +172,8 @@ impl Failover {
         let mut lines = vec![if self.on_node.is_empty() && overdue == 0 {
             "host-network clients: none had to move, so their failover is untested".to_owned()
         } else {
-            let (moved, all) = (self.on_node.describe(), self.connections);
-            format!("host-network connections that moved: {moved} (of {all})")
+            let moved = self.on_node.describe();
+            format!("host-network connections that moved: {moved}")
         }];
         if self.without_http2 > 0 {
             lines.push(format!(
@@ -275,7 +275,7 @@ mod tests {
         ]);
         failover.check().unwrap();
         let expected = [
-            "host-network connections that moved: 2 within 6.0 s (of 3)",
+            "host-network connections that moved: 2 within 6.0 s",
             "1 without HTTP/2 stayed, as such connections do for 30 s",
             "connections of pods that were reset: 1 within 6.0 s, 1 later",
         ];
