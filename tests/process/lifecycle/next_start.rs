@@ -175,37 +175,40 @@ async fn the_gossip_port_is_bound_when_it_becomes_free() -> Result<()> {
     check_recovers(&agent).await
 }
 
-#[tokio::test]
-async fn the_admin_port_is_bound_when_it_becomes_free() -> Result<()> {
-    let setup = Setup::start(no_settings).await?;
-    // Occupy the admin port by making it the source port of an outgoing connection.
-    let worker = setup.worker.clone().node("worker", WORKER + 1);
-    let (server, client) = (
-        TcpListener::bind(setup.env.endpoint(99))?,
-        TcpSocket::new_v4()?,
-    );
-    client.bind(worker.admin)?;
-    let taken = client.connect(server.local_addr()?).await?;
-    let systemd = ServiceManager::new(worker.clone())?;
-    let agent = setup.restart(&systemd.agent).await?;
-    check_one_error(&agent, "the admin port is missing").await?;
-    while !systemd
-        .receive()
-        .await?
-        .starts_with("STATUS=the admin port is missing")
-    {}
-    expect(
-        &checks(&worker)?,
-        "ports",
-        "error",
-        &worker.admin.to_string(),
-    )?;
-    // Closing the server first resets the connection, which frees the admin port without
-    // `TIME_WAIT`.
-    drop(server);
-    drop(taken);
-    while systemd.receive().await? != "STATUS=" {}
-    check_recovers(&agent).await
+#[test]
+fn the_admin_port_is_bound_when_it_becomes_free() -> Result<()> {
+    // In a namespace, where no socket of another test holds the port, not even in `TIME_WAIT`.
+    in_namespace(async {
+        let setup = Setup::start(no_settings).await?;
+        // Occupy the admin port by making it the source port of an outgoing connection.
+        let worker = setup.worker.clone().node("worker", WORKER + 1);
+        let (server, client) = (
+            TcpListener::bind(setup.env.endpoint(99))?,
+            TcpSocket::new_v4()?,
+        );
+        client.bind(worker.admin)?;
+        let taken = client.connect(server.local_addr()?).await?;
+        let systemd = ServiceManager::new(worker.clone())?;
+        let agent = setup.restart(&systemd.agent).await?;
+        check_one_error(&agent, "the admin port is missing").await?;
+        while !systemd
+            .receive()
+            .await?
+            .starts_with("STATUS=the admin port is missing")
+        {}
+        expect(
+            &checks(&worker)?,
+            "ports",
+            "error",
+            &worker.admin.to_string(),
+        )?;
+        // Closing the server first resets the connection, which frees the admin port without
+        // `TIME_WAIT`.
+        drop(server);
+        drop(taken);
+        while systemd.receive().await? != "STATUS=" {}
+        check_recovers(&agent).await
+    })
 }
 
 #[test]
