@@ -57,32 +57,28 @@ pub(super) async fn run(
     let selected = trials.filter(|trial| options.begins(&trial.name));
     for trial in selected.take(options.full_or_smoke(usize::MAX, 1)) {
         for balancer in balancers {
-            let once = async |results: &mut Results| {
-                let mut cluster = Cluster::prepare(ClusterConfig {
-                    kube_apiserver: Some(installed("kube-apiserver")?),
-                    ..real_cluster(&balancers[0], kubernetes)
-                })?;
-                cluster.start_servers().await?;
-                // This defines the widgets.
-                drop(keep_changing_widget(&cluster, &cluster.apiserver_addrs(), secs(1)).await?);
-                let cost = cost_of_a_connection(&mut cluster).await?;
-                let nodes = 0..CONTROL_PLANES + options.full_or_smoke(WORKERS, 1);
-                let mut deployment =
-                    Deployment::start(balancer, &cluster, 0, nodes, WITH_POD).await?;
-                let measured = trial.measure(
-                    options,
-                    &mut cluster,
-                    &deployment,
-                    kubernetes,
-                    cost,
-                    results,
-                );
-                measured.await.context(balancer.name.clone())?;
-                let figure = ("CPU of a new connection, s", cost.as_secs_f64());
-                results.add(&trial.name, balancer, [figure]);
-                deployment.check_running()
-            };
-            results.attempt(options.attempts(), once).await?;
+            let mut cluster = Cluster::prepare(ClusterConfig {
+                kube_apiserver: Some(installed("kube-apiserver")?),
+                ..real_cluster(&balancers[0], kubernetes)
+            })?;
+            cluster.start_servers().await?;
+            // This defines the widgets.
+            drop(keep_changing_widget(&cluster, &cluster.apiserver_addrs(), secs(1)).await?);
+            let cost = cost_of_a_connection(&mut cluster).await?;
+            let nodes = 0..CONTROL_PLANES + options.full_or_smoke(WORKERS, 1);
+            let mut deployment = Deployment::start(balancer, &cluster, 0, nodes, WITH_POD).await?;
+            let measured = trial.measure(
+                options,
+                &mut cluster,
+                &deployment,
+                kubernetes,
+                cost,
+                results,
+            );
+            measured.await.context(balancer.name.clone())?;
+            let figure = ("CPU of a new connection, s", cost.as_secs_f64());
+            results.add(&trial.name, balancer, [figure]);
+            deployment.check_running()?;
         }
     }
     Ok(())

@@ -68,53 +68,52 @@ pub(super) async fn run(
         if servers == Servers::Kubeadm {
             config.kube_apiserver = Some(installed("kube-apiserver")?);
         }
-        let mut cluster = Cluster::prepare(config)?;
-        // Never drop the packets of the client that causes the watch events. The apiservers then keep
-        // sending while the nodes have no network, so their TCP retransmissions back off too.
-        exempt(cluster.lab.subnet.ip(WRITER_HOST))?;
-        for trial in trials {
-            progress(&format!("  {}", trial.name));
-            let once = async |results: &mut Results| {
-                run_trial(options, balancers, kubernetes, &mut cluster, trial, results).await
-            };
-            results.attempt(options.attempts(), once).await?;
-        }
+        let cluster = Cluster::prepare(config)?;
+        run_trials(options, balancers, kubernetes, cluster, trials, results).await?;
     }
     Ok(())
 }
 
-async fn run_trial(
+async fn run_trials(
     options: &Options,
     balancers: &[Balancer],
     kubernetes: &Path,
-    cluster: &mut Cluster,
-    trial: &Trial,
+    mut cluster: Cluster,
+    trials: Vec<&Trial>,
     results: &mut Results,
 ) -> Result<()> {
-    cluster.start_servers().await?;
-    // Write the changes that cause watch events through an apiserver that this trial leaves
-    // healthy. If there is none, use all in turn.
-    let writers = match APISERVERS.iter().rfind(|target| !trial.hits(**target)) {
-        Some(healthy) => vec![cluster.addr(*healthy)],
-        None => cluster.apiserver_addrs(),
-    };
-    let _writer = keep_changing_widget(cluster, &writers, secs(1)).await?;
-    let blocked = options
-        .block_udp
-        .then(|| PacketFilter::start(None, &format!("{UDP} drop")));
-    let _blocked = blocked.transpose()?;
-    let with_pod = if trial.has_pods { WORKERS } else { &[] };
-    let mut deployments = Vec::new();
-    for (position, balancer) in balancers.iter().enumerate() {
-        deployments.push(Deployment::start(balancer, cluster, position, 0..NODES, with_pod).await?);
+    // Never drop the packets of the client that causes the watch events. The apiservers then keep
+    // sending while the nodes have no network, so their TCP retransmissions back off too.
+    exempt(cluster.lab.subnet.ip(WRITER_HOST))?;
+    for trial in trials {
+        progress(&format!("  {}", trial.name));
+        cluster.start_servers().await?;
+        // Write the changes that cause watch events through an apiserver that this trial leaves
+        // healthy. If there is none, use all in turn.
+        let writers = match APISERVERS.iter().rfind(|target| !trial.hits(**target)) {
+            Some(healthy) => vec![cluster.addr(*healthy)],
+            None => cluster.apiserver_addrs(),
+        };
+        let _writer = keep_changing_widget(&cluster, &writers, secs(1)).await?;
+        let blocked = options
+            .block_udp
+            .then(|| PacketFilter::start(None, &format!("{UDP} drop")));
+        let _blocked = blocked.transpose()?;
+        let with_pod = if trial.has_pods { WORKERS } else { &[] };
+        let mut deployments = Vec::new();
+        for (position, balancer) in balancers.iter().enumerate() {
+            deployments
+                .push(Deployment::start(balancer, &cluster, position, 0..NODES, with_pod).await?);
+        }
+        let mut stage = Stage {
+            cluster: &mut cluster,
+            deployments,
+        };
+        let measured = measure(options, &mut stage, kubernetes, trial, results);
+        measured.await.context(trial.name)?;
+        stage.repair(trial)?;
     }
-    let mut stage = Stage {
-        cluster,
-        deployments,
-    };
-    let measured = measure(options, &mut stage, kubernetes, trial, results);
-    measured.await.context(trial.name)?;
-    stage.repair(trial)
+    Ok(())
 }
 
 async fn measure(

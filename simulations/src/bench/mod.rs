@@ -202,11 +202,6 @@ impl Options {
         if self.smoke { smoke } else { full }
     }
 
-    /// How often a fault is measured at most: see [`Results::attempt`].
-    fn attempts(&self) -> u8 {
-        self.full_or_smoke(3, 1)
-    }
-
     /// Whether a workload or fault is selected. If so, prints its name as progress.
     fn begins(&self, name: &str) -> bool {
         let is_selected = matches_any(&self.only, name);

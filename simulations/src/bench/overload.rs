@@ -119,23 +119,20 @@ pub(super) async fn run(
                 ..real_cluster(&balancers[0], kubernetes)
             })?);
         }
-        let once = async |results: &mut Results| {
-            let mut columns = Vec::new();
-            for (balancer, cluster) in balancers.iter().zip(&mut clusters) {
-                cluster.start_servers().await?;
-                Workload::prepare(cluster).await?;
-                let nodes = 0..options.full_or_smoke(NODES, CONTROL_PLANES);
-                columns.push(Column {
-                    deployment: Deployment::start(balancer, cluster, position, nodes, &[]).await?,
-                    cluster,
-                    options,
-                    kubernetes,
-                    trial,
-                });
-            }
-            measure(&mut columns, results).await
-        };
-        results.attempt(options.attempts(), once).await?;
+        let mut columns = Vec::new();
+        for (balancer, cluster) in balancers.iter().zip(&mut clusters) {
+            cluster.start_servers().await?;
+            Workload::prepare(cluster).await?;
+            let nodes = 0..options.full_or_smoke(NODES, CONTROL_PLANES);
+            columns.push(Column {
+                deployment: Deployment::start(balancer, cluster, position, nodes, &[]).await?,
+                cluster,
+                options,
+                kubernetes,
+                trial,
+            });
+        }
+        measure(&mut columns, results).await?;
     }
     Ok(())
 }

@@ -15,11 +15,7 @@ use tokio::time::Instant;
 use super::balancer::Balancer;
 use super::{Suite, progress};
 
-/// The highest CPU use during a fault, in percent of all cores. Above it, processes wait for the
-/// CPU, which distorts the results.
-const MAX_BUSY: f64 = 85.0;
-
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Results {
     date: String,
     machine: String,
@@ -27,15 +23,12 @@ pub(super) struct Results {
     /// The percentage of all cores that the machine used during the fault in which it was busiest.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) busiest: Option<f64>,
-    /// How many measurements of a fault were dropped, because the machine was too busy.
-    #[serde(default)]
-    dropped: u32,
     /// The name and the version of each balancer, prismesh first.
     balancers: Vec<(String, String)>,
     figures: Vec<Figure>,
 }
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize)]
 struct Figure {
     /// The workload or fault.
     case: String,
@@ -76,31 +69,6 @@ impl Results {
         progress(&format!("    the machine was {busy}% busy"));
         self.busiest = Some(self.busiest.unwrap_or_default().max(busy));
         Ok(())
-    }
-
-    fn is_distorted(&self) -> bool {
-        self.busiest.is_some_and(|busy| busy > MAX_BUSY)
-    }
-
-    /// Measures a fault, and again if the machine was too busy, whatever the figures are. The last
-    /// attempt always counts. If that was too busy as well, the machine is too small for this run,
-    /// and no later fault is repeated.
-    pub(super) async fn attempt(
-        &mut self,
-        attempts: u8,
-        mut measure: impl AsyncFnMut(&mut Results) -> Result<()>,
-    ) -> Result<()> {
-        for _ in 1..attempts {
-            let before = self.clone();
-            measure(self).await?;
-            if before.is_distorted() || !self.is_distorted() {
-                return Ok(());
-            }
-            progress("    that is too busy, so the fault is repeated");
-            *self = before;
-            self.dropped += 1;
-        }
-        measure(self).await
     }
 
     /// Adds one round of one balancer.
@@ -194,9 +162,6 @@ impl Results {
         if let Some(busy) = self.busiest {
             text += &format!("\nDuring each fault, the machine was at most {busy}% busy.");
         }
-        if self.dropped > 0 {
-            text += &format!(" Dropped as busier, and repeated: {}.", self.dropped);
-        }
         text
     }
 }
@@ -251,6 +216,10 @@ mod tests {
     use super::super::ROOT;
     use super::*;
 
+    /// The highest CPU use that a published run may have, in percent of all cores. Above it,
+    /// processes wait for the CPU, which distorts the results.
+    const MAX_BUSY: f64 = 85.0;
+
     #[test]
     fn published_runs_are_dated_and_were_not_starved() -> Result<()> {
         let reference = Path::new(ROOT).join("docs/reference");
@@ -270,34 +239,7 @@ mod tests {
             for (name, version) in &results.balancers {
                 assert!(page.contains(version), "the page lacks {name} {version}");
             }
-            assert!(!results.is_distorted(), "{link}: {busy}");
-        }
-        Ok(())
-    }
-
-    #[tokio::test]
-    async fn a_fault_is_repeated_only_while_that_can_save_the_run() -> Result<()> {
-        // The use of CPU in each measurement of two faults, and those that count.
-        for (measured, kept) in [
-            (&[60.0, 85.0][..], [60.0, 85.0]),
-            (&[86.0, 99.0, 70.0, 90.0, 80.0], [70.0, 80.0]),
-            (&[97.0, 98.0, 99.0, 96.0], [99.0, 96.0]),
-        ] {
-            let (mut results, mut rest) = (Results::default(), measured.iter());
-            for _ in kept {
-                let measure = async |results: &mut Results| {
-                    let busy = *rest.next().unwrap();
-                    results.busiest = Some(results.busiest.unwrap_or_default().max(busy));
-                    results.balancers.push((busy.to_string(), String::new()));
-                    Ok(())
-                };
-                results.attempt(3, measure).await?;
-            }
-            let counted = results.balancers.iter().map(|(busy, _)| busy.clone());
-            assert!(counted.eq(kept.map(|busy| busy.to_string())), "{results:?}");
-            assert_eq!(results.dropped as usize, measured.len() - kept.len());
-            let mentions_it = results.report(Suite::Failover).contains("Dropped");
-            assert_eq!(mentions_it, measured.len() > kept.len());
+            assert!(results.busiest.unwrap_or(0.0) <= MAX_BUSY, "{link}: {busy}");
         }
         Ok(())
     }
